@@ -92,7 +92,7 @@ impl Collector {
         }
     }
 
-    /// Records that a client opened a save. Every reader begins at the manifest's start, so only that counts.
+    /// Records that a client opened a save, if this read is at the start of the save's manifest.
     pub fn note_client_read(&self, folder: &Folder, name: &str, offset: u64) {
         if offset == 0
             && let Some(ObjectName { save, part: 0 }) = ObjectName::parse(name)
@@ -137,7 +137,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // Requeue the key unless its newest save is missing, since it may never be saved again.
+                // Schedule the key again if it is still busy, since no later save may come to do that.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_complete(&key, head.id).await
                 {
@@ -275,7 +275,8 @@ impl Collector {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // Delete nothing after a recent upload: the key may be moving back and need its old objects.
+            // The key has moved to another store. Keep its objects after a recent upload, since it may be
+            // moving back and need them.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -312,7 +313,7 @@ impl Collector {
 
     /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // Requeue the key if its files were deleted, since a cancelled upload does not do that itself.
+        // Queue a deleted key for garbage collection, since a cancelled upload skips this call.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;

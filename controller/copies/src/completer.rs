@@ -160,7 +160,7 @@ impl Completer {
         }
         let source = Source { store: &others.into_store(), is_verified: false, objects_at_once: 1 };
         let target = if given.is_some() { &self.store } else { &self.catching_up };
-        // Box this large future. Unboxed, it would enlarge the future that is copied for every small save.
+        // Box this large future, so that small saves, which return above, do not pay for its size.
         Ok(Box::pin(target.key(&key.namespace, &key.name).complete(save, given, source)).await?)
     }
 

@@ -200,7 +200,7 @@ impl Disk {
         let file = File::open(&incoming.path).ok()?;
         // Compare inodes, because a repair may have replaced `twin` between the link and the read.
         let is_same = file.metadata().ok()?.ino() == self.root.join(twin).metadata().ok()?.ino();
-        // Touch the file, or garbage collection would take an old pack for an abandoned upload.
+        // Update the modification time, or garbage collection would take the link for an abandoned upload.
         file.set_modified(SystemTime::now()).and_then(|()| file.sync_all()).ok()?;
         is_same.then_some(incoming)
     }

@@ -38,7 +38,7 @@ pub(crate) async fn inspect(completer: &Completer) {
         let state = own.state.lock();
         (state.contents.bytes() != state.marker.bytes, state.marker.complete)
     };
-    // If the size has changed, check whether saves are really lost, since a crash also leaves a stale size.
+    // A changed size may mean lost saves, or only a stale marker after a crash. Check the saves to tell.
     if has_changed
         && complete > 0
         && !until_done(own, async || has_saves_up_to(completer, complete).await).await

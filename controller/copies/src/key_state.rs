@@ -25,8 +25,8 @@ const URGENT_AFTER: Duration = Duration::from_secs(1);
 const SAVES_MAX: usize = 1_024;
 /// How many recent save summaries are cached, so that catching up need not reread a key's newest save.
 const RECENT_MAX: usize = 3;
-/// How long reads of shared objects can extend an opened save's protection from garbage collection. The
-/// newest opened save has no such limit.
+/// Reading an object prolongs the protection from garbage collection of each opened save that may use it, but
+/// only for this long after the save was opened. The newest opened save has no such limit.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 /// How long an object's presence on the disk is cached. Only another process can remove it meanwhile, and a
 /// fresh check would not help, since that process could just as well remove it right after the check.

@@ -170,7 +170,7 @@ fn open_directory(
         Some(found) if found == marker => found,
         found => match own.write_file(COPY_MARKER, marker.text().as_bytes()) {
             Ok(()) => marker,
-            // If the disk is read-only, keep an old marker that lacks only `inode`, so that reads still work.
+            // If the write fails, as on a read-only disk, use the old marker if it lacks only `inode`.
             Err(error) => found.filter(|found| *found == Marker { inode: 0, ..marker }).ok_or(error)?,
         },
     };
@@ -275,7 +275,7 @@ impl<'a> Maintenance<'a> {
             note(&written);
             own.state.lock().written = written;
             self.check_claims().await?;
-            // Forget an ownership claim that was deleted from the disk, so that it is written again.
+            // If this cluster's ownership claim is gone from the disk, clear `owned` so that it is rewritten.
             self.owned.take_if(|(epoch, _)| own.state.lock().epoch < *epoch);
             self.completer.forget_idle_keys();
         }

@@ -69,7 +69,7 @@ impl DirectoryFacts {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
 
-    /// Returns true if this member's earlier directory may have confirmed saves, even ones not applied yet.
+    /// Returns true if this member has had a directory before, which may therefore have confirmed saves.
     fn has_had_replica(&self) -> bool {
         self.owns_store && (self.in_use.is_some() || self.last.is_some())
     }

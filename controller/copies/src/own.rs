@@ -85,7 +85,8 @@ pub(crate) struct DirectoryState {
     pub marker: Marker,
     pub written: Marker,
     pub progress: Progress,
-    /// The Raft log index at which the voter list on disk was last known current. Caps the reported progress.
+    /// The last Raft log index at which the voter list in the marker file was up to date. The replica never
+    /// reports itself as complete beyond this index.
     pub noted_index: u64,
     /// The latest epoch in which any cluster claimed this directory. `foreign_epoch` excludes this cluster.
     pub epoch: u64,
@@ -97,7 +98,7 @@ pub(crate) struct DirectoryState {
     pub stuck_because: Option<String>,
     pub has_checksums: bool,
     pub closed_because: Option<String>,
-    /// The directory's size at the last attempt to open it without a marker, to see if it still changes.
+    /// The size measured at the last attempt to open an unmarked directory, which opens once that is stable.
     pub unmarked_bytes: u64,
     /// The number of keys' folders at the last check.
     pub key_folders: u64,
@@ -383,7 +384,7 @@ impl ReplicaDirectory {
         if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, bytes) {
             return Err(self.refuse(needed_room));
         }
-        // Note now whether this write is a repair, since a concurrent read of the new file clears `damaged`.
+        // Check for damage before writing: once the new file exists, a read of it would clear `damaged`.
         let was_damaged = self.state.lock().damaged.contains(&object);
         let incoming = shared.map_or_else(|| self.disk.receive(bytes), Ok);
         let incoming = incoming.inspect_err(|error| self.note_failed_write(error)).map_err(failed)?;

@@ -106,7 +106,7 @@ impl Quorum {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
                     let replica = ReplicaId { member, directory };
-                    // The replica's directory may have been recorded since the request began, so reload.
+                    // If the replica's directory id is unknown, reload the ids: it may have just registered.
                     if !voters.knows(replica) {
                         voters.directories = self.voters()?.directories;
                     }

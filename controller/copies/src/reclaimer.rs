@@ -100,7 +100,7 @@ impl Reclaimer {
             match self.drop_superseded(&path).await {
                 Ok(being_read) if !being_read.is_empty() => {}
                 Err(ReplicaError::Busy(_)) => is_exhausted = false,
-                // Reset the key's growth counters even after an error, which the periodic collector retries.
+                // Reset the key's growth counters, even after an error. The periodic collector will retry.
                 _ => own.state.lock().contents.note_collected(&path, usage),
             }
             let room_bytes = own.refresh_space().await?.room_bytes;

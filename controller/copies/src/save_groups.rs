@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Saves wait and form a group only while this many disk jobs are running.
+/// With this many disk jobs running, further saves wait and form a group.
 const JOBS_BEFORE_WAITING: usize = 2;
 /// How long a group of saves waits for running disk jobs at most, so that a hung job cannot block it.
 const WAIT_MAX: Duration = Duration::from_millis(4);

@@ -118,7 +118,7 @@ impl BuiltInStore {
         self.run(async move |this| this.quorum.put_save(folder, save, manifest).await).await
     }
 
-    /// Returns a majority of the voters' replicas, each of which could restore the save alone.
+    /// Confirms that a majority of the voters' replicas each have the whole save, and returns those replicas.
     pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<ReplicaId>> {
         let folder = folder_of(key);
         self.run(async move |this| this.quorum.confirm(folder, save).await).await

@@ -27,7 +27,7 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 const LAG_POLLS: usize = 5;
 /// How long an exact status waits for the latest saves to reach every replica.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A change of the voters that is not requested again within this time starts its wait over.
+/// How long a pending change of the voters is remembered after it was last requested.
 const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
 
 pub(crate) type Reports = BTreeMap<u64, Result<Report, String>>;

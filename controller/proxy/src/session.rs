@@ -158,7 +158,7 @@ impl Session {
         };
         let certificates_cursor = match occasion {
             OpenReason::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
-            // Request the full certificate list, since updates in the old session could outdate a cursor.
+            // Request the full certificate list, since the old session may still deliver updates.
             OpenReason::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {

@@ -140,7 +140,7 @@ impl Admission {
 }
 
 /// Returns true if the deadlines are in order, and imply that the key was acquired no later than `now_ms`.
-/// That time may precede this process's start, since a resent spawn's deadlines count from the acquisition.
+/// There is no lower bound, since the key of a resent spawn may have been acquired before this process began.
 fn has_valid_deadlines(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
     let acquired_at =
         |lease: LeaseConfig| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms);

@@ -89,7 +89,7 @@ struct Lease {
     ask_at: i64,
     /// The `local_time` of the first and the last renewal request since the deadlines last changed.
     asked: Option<(i64, i64)>,
-    /// The previous value of `asked`, kept to recognise late responses to retries of an applied renewal.
+    /// The previous value of `asked`. It identifies duplicate responses to the last applied renewal.
     answered: Option<(i64, i64)>,
 }
 
@@ -181,7 +181,7 @@ impl LeaseKeeper {
             renew_at > first && hard_terminate_at <= last.saturating_add_unsigned(EXPIRY_MS_MAX)
         };
         if !lease.asked.is_some_and(derived_from) {
-            // A retried request can get two responses. The first was applied, so ignore this one.
+            // Tell a second response to the last applied renewal apart from one that was never requested.
             let repeated = lease.answered.is_some_and(derived_from);
             return if repeated { Renewal::NotLater } else { Renewal::Malformed };
         }

@@ -58,7 +58,7 @@ impl Evidence {
             return Proof::Missing;
         }
         if !record.is_container {
-            // Without a PID namespace, a scan would miss a process that changed its environment.
+            // Only a PID namespace gives proof, since a process outside one can hide from a scan.
             return if record.contained { Proof::InitExited } else { Proof::Missing };
         }
         let note = match &self.container_note {

@@ -36,7 +36,7 @@ const BUFFER_BYTES_MAX: usize = 64 * 1024;
 pub(crate) enum Delivery {
     /// A read-only request is resent if the backend closes the pooled connection just as it is sent.
     Repeatable,
-    /// The request is sent at most once, and never to a terminating backend. The error returns it if unsent.
+    /// Sent at most once, and never to a terminating backend. If it was not sent, the error hands it back.
     Once { connect_within: Duration },
 }
 

@@ -103,7 +103,7 @@ impl Backend {
         is_used
     }
 
-    /// Makes this backend's keep-alive due at once, so that a controller replies if the backend has ended.
+    /// Makes a keep-alive due at once. If the backend has terminated, the controller's reply will say so.
     pub(crate) fn forget_keep_alive(&self) {
         self.kept_alive_ms.store(NEVER, Ordering::Relaxed);
     }

@@ -79,8 +79,8 @@ impl ChallengePorts {
         }
     }
 
-    /// Returns the endpoints to listen on. A wildcard address for DNS expands to the machine's `addresses`,
-    /// so that a local resolver can keep loopback, and each response comes from the queried address.
+    /// Returns the endpoints to listen on. For DNS, each of the machine's `addresses` is bound instead of a
+    /// wildcard. That leaves loopback to a local resolver, and makes replies come from the queried address.
     fn wanted(&self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<Endpoint> {
         let mut wanted = BTreeSet::from([Endpoint::Http(self.http)]);
         for given in &self.dns {
@@ -110,7 +110,7 @@ impl ChallengePorts {
         for (endpoint, error) in failed {
             let (address, flag) = match endpoint {
                 Endpoint::Http(address) => (address, "--http-listen"),
-                // Ignore errors on private addresses, where libvirt and LXD run resolvers and no CA asks.
+                // Ignore a failure on a private address: libvirt or LXD may use it, and no CA queries it.
                 Endpoint::Dns(at) if has_dns && !is_public(at.ip()) && !self.dns.contains(&at) => continue,
                 Endpoint::Dns(address) => (address, "--dns-listen"),
             };

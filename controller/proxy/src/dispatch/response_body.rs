@@ -34,7 +34,7 @@ impl Content {
 #[derive(Debug)]
 pub(crate) struct BackendBody {
     incoming: Incoming,
-    /// An error that is postponed to the next poll, because hyper would drop all unsent data, even the head.
+    /// A read error, returned on the next poll so that hyper first sends what it has buffered.
     error: Option<hyper::Error>,
     /// The backend connection to return to the pool at the end of the body, if it is reusable.
     connection: Option<Connection>,

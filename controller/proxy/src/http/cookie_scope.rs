@@ -90,7 +90,7 @@ impl<'a> KeyCookies<'a> {
                 (None, _) => passed.push(pair.clone()),
                 (Some((_, owner)), _) if owner != key_id => {}
                 (Some((name, _)), None) => passed.push(format!("{name}={value}")),
-                // Prefer the script-readable copy, so that the backend gets the value that its scripts see.
+                // Drop the stored cookie if its copy for scripts was sent too, so that both see one value.
                 (Some((name, _)), Some(_)) if names.contains(name) => {}
                 (Some((name, _)), Some(value)) => {
                     passed.push(format!("{name}={value}"));

@@ -153,7 +153,7 @@ impl<'a> Prefix<'a> {
             "strict-origin" => "strict-origin-when-cross-origin",
             other => other,
         });
-        // Keep the policy for a static token, which stays in the path, so the backend's URLs already have it.
+        // Change nothing for a static token: the backend sees that token, so its URLs already include it.
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 

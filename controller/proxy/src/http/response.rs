@@ -195,7 +195,7 @@ impl ProxyError {
     }
 
     fn page(self, for_key: bool) -> String {
-        // These errors follow a wait for the backend, so a key's page can reload at once without a busy loop.
+        // With these errors the request has already waited, so a key's page may reload without a delay.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController

@@ -40,7 +40,7 @@ impl Requests {
         Self::any(&self.unfinished)
     }
 
-    /// Returns whether a request holds a clone of `count`, beyond the two of the connection and its service.
+    /// Returns whether a request holds a clone of `count`. The connection and its service always hold two.
     fn any(count: &Arc<()>) -> bool {
         Arc::strong_count(count) > 2
     }

@@ -40,8 +40,8 @@ const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// It also limits how many small DATA frames h2 buffers. h2 charges each frame 256 bytes minus its length,
 /// against half of this window. That leaves room for one stream's whole window in frames of 8 bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Limits the HTTP/2 streams that a client resets before the proxy accepts them, to more than one poll can
-/// read. Also limits the streams that the proxy resets for errors, such as data sent long after a refusal.
+/// Limit on the HTTP/2 streams that a client resets before the proxy accepts them. It is more than one poll
+/// can read. The same limit applies to the streams that the proxy resets because of a client's errors.
 const RESETS_MAX: usize = 8_192;
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// How long a TLS handshake may wait for a certificate. The limit leaves time for the rest of the handshake.

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// How long a response's head waits for a small body, so that one save covers both. Streams are delayed too.
+/// How long a response head waits for the body, so that one file save covers both if the body is small.
 const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
 /// Minimum time between saves for a stream of small pieces, such as a language model's tokens. Even a save
 /// without changes takes a round trip to the drone and a scan of the files.
@@ -47,7 +47,7 @@ pub(crate) struct HeldBody<B> {
     pace: Pace,
     /// The [`TRICKLE_PAUSE`] timer, started when the body last requested a save.
     pause: Option<Pin<Box<Sleep>>>,
-    /// An error that is postponed to the next poll, because hyper would drop all unsent data, even the head.
+    /// An error that is returned on the next poll, so that hyper first sends what it has buffered.
     aborted: Option<Aborted>,
 }
 

@@ -208,7 +208,7 @@ impl Agent {
                 self.admission.finished(id);
                 self.effects.push(Effect::Forget { backend: id.to_owned() });
             }
-            // The backend's key has expired, so stop deferring new spawns of it, which any drone may now get.
+            // The backend's key has expired, so stop deferring new spawns of that key.
             Phase::Ending => self.confirmed(id),
             Phase::Watched => self.await_guard(id, now),
             Phase::Over => {}

@@ -30,7 +30,7 @@ impl Agent {
         let due = match desired.end {
             None => backend.guarded_until,
             Some(TerminationKind::Soft) => backend.guarded_until.min(desired.kill_at),
-            // Cancel the timer during a kill: renewals have stopped, and the runtime kills a slow guard.
+            // A backend being killed needs no timer: it gets no renewals, and the runtime kills a slow guard.
             Some(TerminationKind::Hard) => return self.timers.set(&id.to_owned(), None),
         };
         backend.overdue_since = (now >= due).then(|| backend.overdue_since.unwrap_or(now));

@@ -71,8 +71,8 @@ pub enum CreateFailure {
     /// No port was free, or the disk failed.
     Failed {
         problem: String,
-        /// The backend's directory may exist despite the failure. A retry would then wrongly conclude that an
-        /// earlier drone process had accepted the backend.
+        /// True if the backend's directory may exist despite the failure. There is then no retry, which would
+        /// take that directory for an earlier drone process's.
         left: bool,
     },
 }

@@ -422,7 +422,8 @@ impl Agent {
     /// Reports a backend's state changes, and forwards a termination to the lease keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        // The leader paces the starts that it initiates by their `waiting` reports, so do not batch those.
+        // For a start that the leader initiated, send the `waiting` report at once instead of batching it.
+        // The leader uses these reports to pace its further starts.
         let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
             let status = state.status();

@@ -45,7 +45,7 @@ impl Agent {
                 }
                 // Do not acknowledge the spawn: it is unknown whether it started the backend found on disk.
                 Phase::Unread | Phase::Unreported => {}
-                // Send no ack, which would not free the key. The `terminated` report acknowledges the spawn.
+                // Leave the spawn for the `terminated` report to acknowledge, since only that frees the key.
                 Phase::Over => {}
                 Phase::Ending if backend.lifecycle.is_none() => {}
                 _ => self.acknowledge(action_id),
@@ -53,7 +53,7 @@ impl Agent {
             return;
         }
         if self.stopping.is_some() {
-            // Ignore the spawn, so that it is resent or expires. A restart would forget a refusal.
+            // Let the spawn be resent or expire. Do not refuse it: the next drone would not know of that.
             debug!(backend = id, "spawn ignored: this drone is stopping");
             return;
         }
@@ -142,8 +142,8 @@ impl Agent {
         self.effects.push(Effect::Create(spawn));
     }
 
-    /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be
-    /// resent. Only for a backend that never reported a state: any other may have run and lost its directory.
+    /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never arrive.
+    /// Call it only if the backend never reported a state. Otherwise it may have run and lost its directory.
     pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
         let has_trace = self.backends.contains(id)
             || self.admission.has_accepted(id)
@@ -218,7 +218,7 @@ impl Agent {
                     backend = id,
                     "not started: duplicate spawn, since the backend's directory or guard exists"
                 );
-                // Only acknowledge: the original backend's end was already reported, or cannot be known.
+                // Acknowledge the spawn but report nothing: the first backend's end is reported or unknown.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }

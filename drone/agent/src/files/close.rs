@@ -15,8 +15,8 @@ use std::time::Instant;
 
 const IN_USE: Failure = Failure::NotYet("the key's backend may still be running");
 
-/// The next step in closing a working copy. From `Compare` on, and in any step that holds a `SavePlan`, the
-/// copy's last backend is known to be gone.
+/// The next step in closing a working copy. The copy's last backend is known to be gone from the step
+/// `Compare` on, and in any step that holds a `SavePlan`.
 #[derive(Default)]
 enum ClosePhase {
     #[default]
@@ -65,7 +65,7 @@ impl WorkingCopyClose {
         match (std::mem::take(&mut self.phase), outcome) {
             (Refresh, Ok(_)) => self.emit(vec![FilesEffect::Refresh], Read),
             (Read, Ok(_)) => self.read(copy, now),
-            // Upload even without a controller, since the controllers may be gone permanently.
+            // No controller replied. Upload the final save anyway, in case they never come back.
             (FindBackend(Some(plan)), Err(failure @ Failure::NoReply(_))) => {
                 self.emit(upload(copy, plan.clone())?, KeepUpload(plan, failure))
             }
@@ -105,8 +105,8 @@ impl WorkingCopyClose {
             }
             (CloseUnused(review, verdict), Ok(_)) => self.close_unused(copy, review, verdict?.is_some()),
             (Reopen(review), Ok(_)) => {
-                // A record of the current epoch is reopened only to replace a damaged save, which must wait
-                // until no backend holds the key.
+                // In the current epoch, the files are reopened only to replace a damaged save. Do not do that
+                // while a backend holds the key.
                 if review.logged.is_current() && review.logged.held_by.is_some() {
                     return Err(Failure::NotYet("the damaged save is replaced once the key is free"));
                 }
@@ -140,8 +140,8 @@ impl WorkingCopyClose {
                 copy.vacate().final_save = FinalSave::Due;
                 Err(failure)
             }
-            // The save failed but a test write worked, so the store may be nearly full, which no other drone
-            // could fix. Report `Pending` instead of `Failing`, which keeps the key on this drone.
+            // The upload failed but a test write worked, so the store may be nearly full. Another drone would
+            // do no better, so report `Pending`. Unlike `Failing`, that keeps the key on this drone.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
@@ -208,7 +208,7 @@ impl WorkingCopyClose {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
-        // If a record restored from a backup shows the files open here, commit any later save in the store.
+        // A files record restored from a backup may lack a later save that the store has. Commit that save.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
         if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));
@@ -240,7 +240,7 @@ impl WorkingCopyClose {
         }
         let mut effects = Vec::new();
         if record.has_save_problem(Failing) && !copy.has_disk_failed {
-            // Report the store's recovery first, or another drone may take the key's files during the upload.
+            // Clear the `Failing` report before uploading, or another drone may take over the key's files.
             effects.push(FilesEffect::Heal(Tenant::of(&logged.log)));
             effects.extend(logged.report(Pending, "the store has failed, and the save is being repeated"));
         }
@@ -293,7 +293,7 @@ fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     (!is_uploaded && facts.boot_id == copy.boot.id && facts.data_id == copy.boot.data_id).then(|| SavePlan {
         tenant: Tenant { cluster_id: None, epoch: generation.epoch },
         generation,
-        // Prefer the last committed save to an older base in the metadata file, which may have been deleted.
+        // Use the newer of the two saves as the parent, since the older may have been garbage-collected.
         parent: facts.base.max(copy.last_committed),
         reuses: copy.last_committed >= facts.base,
         format: SaveFormat::V1,

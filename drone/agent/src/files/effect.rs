@@ -37,7 +37,7 @@ pub enum FilesEffect {
     FindBackend(String),
     /// Checks whether a write of the last backend may still be in flight, unless that is already known.
     CheckStrayWriters,
-    /// Counts one more save that a backend's start has interrupted, unless its upload is still running.
+    /// Counts a save as interrupted by a backend's start. Does nothing if that save is still uploading.
     CountSetback,
     /// Forgets any pending save and its upload, and deletes the working copy or sets it aside.
     GiveUp {
@@ -47,8 +47,8 @@ pub enum FilesEffect {
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
-    /// Yields an `Answer`: whether the working copy was rolled back, which shows as a file older than in the
-    /// save `head`. Reads the store only if the copy's metadata predates `head`, or a file looks restored.
+    /// Yields an `Answer`: whether the working copy was rolled back, so that a file is older than in the save
+    /// `head`. Reads the store only if the copy's metadata predates `head`, or a file looks restored.
     CheckRollback {
         head: SaveId,
         is_note_behind: bool,
@@ -172,7 +172,7 @@ impl Logged {
         }
     }
 
-    /// Returns the effect that finds the latest save in the store, if the record may be from an old backup.
+    /// Returns the effect that finds the key's latest save in the store, if the record is of an older epoch.
     pub(super) fn find_head(&self) -> Vec<FilesEffect> {
         if self.is_current() { vec![] } else { vec![FilesEffect::FindLargest(Tenant::of(&self.log))] }
     }

@@ -109,8 +109,8 @@ impl Review {
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // The copy may be torn by a power loss, and a restored cluster may not know that this drone had
-            // it. Reopen the files record in the current epoch, so that the loss can be reported.
+            // A power loss may have corrupted the copy, and a files record restored from a backup may not
+            // name this drone. Reopen the record in the current epoch, so that the loss can be reported.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
@@ -126,7 +126,8 @@ impl Review {
             && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
-            // Close the files as unchanged again: a restored backup of their record has undone that close.
+            // The record shows the files as open, but the copy equals the last save, as after the record was
+            // restored from a backup. Close the files without a new save.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }

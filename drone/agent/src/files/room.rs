@@ -69,16 +69,16 @@ impl DiskSpace {
         self.reserve.map(|reserve| reserve / 32)
     }
 
-    /// Returns the space that downloads may use if `cached` is evicted. It includes most of the reserve, so
-    /// that a key stopped for its size can restart to clean up, and is at least a quarter of the free space.
+    /// Returns the space that downloads may use if `cached` is evicted: at least a quarter of the free space.
+    /// They may use most of the reserve, so that a key stopped for its size can restart to clean up.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
             .zip(self.reserve, |free, reserve| free.saturating_sub(reserve / 4).max(free / 4))
     }
 
-    /// Returns the free space to announce, or `u64::MAX` if it is ample. Each change costs a Raft log entry,
-    /// so the value is a power of two with hysteresis.
+    /// Returns the free space to report to the controllers, or `u64::MAX` if it is ample. Each change costs a
+    /// Raft log entry, so the value is rounded down to a power of two, with hysteresis.
     pub fn announced_room(&self, cached: Usage, last: Usage) -> Usage {
         let room = self.free.plus(cached).minus(self.critical());
         let step = |room: Usage| {

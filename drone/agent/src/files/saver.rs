@@ -216,7 +216,8 @@ impl Saver {
                 (Respond(Ok(())), vec![SaverEffect::NoteCommit(save)])
             }
             Respond(result) => self.respond(copy, result, now),
-            // Report the failed save as `Pending`, not `Failing`: no other drone can take over a held key.
+            // Report the failed save as `Pending`. `Failing` would offer the files to another drone, which
+            // cannot take them while this backend holds the key.
             Report(failure) => {
                 let logged = event.logged()?;
                 let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));

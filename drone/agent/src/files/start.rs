@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How long a start waits for other drones, in ttls of its key. Taking over from a failing drone takes 1 ttl.
 const TIMEOUT_TTLS: u32 = 3;
-/// The minimum timeout for preparing a key's files. Taking them from a failing drone needs a minute. After a
-/// cluster takes over a store, a start also waits up to one ttl for drones to report unsaved files.
+/// The minimum timeout for preparing a key's files. It covers taking them from a failing drone (a minute),
+/// and the wait for drones to report unsaved files after a take-over of the store (up to one ttl).
 const TIMEOUT_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
@@ -114,7 +114,7 @@ impl WorkingCopyStart {
             FindBackend => self.emit(copy.find_backend(), Vacate),
             Vacate if event.is_yes() => Err(Failure::NotYet("the key's previous backend has not ended")),
             Vacate => {
-                // This backend holds the key, so the previous backend's lease is over.
+                // The starting backend holds the key, so the previous backend's lease is over.
                 let vacancy = copy.vacate();
                 vacancy.final_save = FinalSave::Due;
                 vacancy.settled = None;

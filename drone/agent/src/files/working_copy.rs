@@ -93,7 +93,7 @@ impl WorkingCopy {
     pub fn refresh(&mut self, found: Option<WorkingCopyMeta>) {
         let notes = self.note.as_ref().zip(found.as_ref());
         if !notes.is_some_and(|(known, found)| known.facts == found.facts && known.backend == found.backend) {
-            // If the metadata file was rolled back, no later save counts as this process's own.
+            // If the metadata file was rolled back, forget this process's saves: the copy may lack them.
             let has_gone_back = notes.is_some_and(|(known, found)| found.facts.base < known.facts.base);
             self.own_saves = has_gone_back.then(Vec::new);
             self.last_committed.take_if(|_| has_gone_back);
@@ -217,7 +217,7 @@ impl WorkingCopy {
 
     /// Returns true if a cluster that takes over the store must wait for this drone to report unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
-        // If the copy is not open, use `may_be_open`: a start from an earlier epoch may be about to open it.
+        // A closed copy counts if `may_be_open`, since a start from an earlier epoch may be opening it.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
     }
 
@@ -250,7 +250,7 @@ impl WorkingCopy {
         Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))
     }
 
-    /// Requests a disk sync of an unused working copy, unless a reboot since has made that pointless.
+    /// Marks an unused working copy as needing a disk sync, unless it is synced or is from an earlier boot.
     pub(super) fn await_sync(&mut self, now: Instant) {
         if let Some(note) =
             self.note.as_mut().filter(|it| !it.facts.is_synced && it.facts.boot_id == self.boot.id)

@@ -136,8 +136,8 @@ async fn deliver(
     }
 }
 
-/// Waits for the route to the key's backend, retrying if the backend exits while it starts. Increments
-/// `tried` for each lookup that does not lead to the backend `last` again.
+/// Waits for the route to the key's backend, retrying if the backend exits while it starts. `tried` counts
+/// the backends tried: each lookup adds one, unless it returns the previous backend, `last`.
 async fn next_route(
     proxy: &Proxy,
     question: &str,
