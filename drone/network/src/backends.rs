@@ -141,7 +141,7 @@ impl Backends {
         Ok(attachment)
     }
 
-    /// Returns the link group for `outbound`. Equal egress lists share a group, so only the first runs `nft`.
+    /// Returns the link group whose firewall rules enforce `outbound`. Equal allowlists share one group.
     fn group_for(&self, attached: &mut Attached, outbound: &Outbound) -> io::Result<u32> {
         let list = match outbound {
             Outbound::Nothing => return Ok(GROUP_CLOSED),

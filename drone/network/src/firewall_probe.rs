@@ -57,8 +57,8 @@ fn probe(run: RunCommand, links: &Links, name: &str, source: Ipv4Addr) -> io::Re
     links.add_veth(outer, VethEnd { name: INNER_LINK, mac: mac_of(source) }, &inside, MTU)?;
     let link = links.set_up(name)?;
     links.add_neighbour(link, source.into(), mac_of(source))?;
-    // Route `source` in the `local` table. Otherwise the reverse path filter would match a drone's subnet
-    // route there, and drop the probe's packets.
+    // Add a route to `source` to the `local` table, which is consulted first. Otherwise the kernel's reverse
+    // path filter would find the drone's subnet route there, and drop the probe's packets.
     links.add_route(libc::RT_TABLE_LOCAL, link, IpAddr::from(source).into(), None)?;
     links.find(name)?.iter().try_for_each(forwarding::enable_ipv4)?;
     let chain = format!("type filter hook postrouting priority filter; ip saddr {source} counter drop;");

@@ -17,7 +17,7 @@ const ACCEPTS: [(&str, &str, &str); 4] = [
     ("forward", "oifname", "-o"),
     ("output", "oifname", "-o"),
 ];
-/// How many unconditional jumps are followed in search of a final drop.
+/// How many unconditional jumps between chains are followed to find out whether a chain drops by default.
 const JUMPS_MAX: u32 = 3;
 
 /// Whether the rules that accept backends' traffic should exist in the machine's other firewalls.
@@ -27,7 +27,7 @@ pub enum Accepts {
     Absent,
 }
 
-/// Adds or removes the accept rules in `tables`, which include non-legacy iptables. Continues after errors.
+/// Adds or removes our accept rules in nftables `tables`, including iptables-nft's. Continues after errors.
 pub fn update_nftables(run: RunCommand, tables: &[ListedTable], wanted: Accepts) -> io::Result<()> {
     let mut result = Ok(());
     for script in

@@ -39,7 +39,7 @@ pub struct Machine {
 struct TableState {
     facts: MachineFacts,
     ports: BTreeMap<u16, SocketAddr>,
-    /// Our nftables table as last loaded; `None` while the kernel's may differ from `facts` and `ports`.
+    /// Our nftables table as last loaded, or `None` if it may be out of date and must be reloaded.
     loaded: Option<LoadedTable>,
     /// Counts the loads of the nftables table, to recognise an `nft` listing from before the last load.
     loads: u64,
@@ -250,8 +250,8 @@ impl Machine {
     }
 }
 
-/// Returns routing rules that drop forwarded traffic other than the backends'. They duplicate our nftables
-/// table, because a ruleset flush removes that table and systemd-networkd removes others' routing rules.
+/// Returns routing rules that drop forwarded traffic other than the backends'. Our nftables table drops it
+/// too. Both are needed: a ruleset flush removes the table, and systemd-networkd removes the routing rules.
 fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddress]) -> BTreeSet<Blackhole> {
     let is_routable_ipv6 = |ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6: BTreeSet<u32> =
@@ -272,7 +272,8 @@ fn leads_to_others(link: &Link) -> bool {
     link.index != LOOPBACK && !link.name.starts_with(NAME_PREFIX)
 }
 
-/// Deletes the tables of drones whose `hfnet-` link is gone. A starting drone creates that link first.
+/// Deletes the nftables tables of drones that are gone, which is the case if their `hfnet-` link is missing.
+/// A starting drone is safe from this, because it creates its link before its table.
 fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]) -> io::Result<()> {
     for table in tables.iter().filter(|table| table.family == "inet") {
         let id = table.name.strip_prefix(NAME_PREFIX).and_then(|id| u32::from_str_radix(id, 16).ok());

@@ -22,7 +22,7 @@ use std::os::fd::OwnedFd;
 /// The router's end of the link that containers share.
 const TRUNK: &str = "trunk";
 const BACKEND_LINK: &str = "eth0";
-/// The size of the machine's conntrack table, divided by this, limits one backend's outbound connections.
+/// A backend's outbound connections are limited to the size of the kernel's conntrack table divided by this.
 const CONNECTIONS_DIVISOR: u32 = 16;
 const CONNECTIONS_MIN: u32 = 1024;
 

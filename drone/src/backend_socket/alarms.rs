@@ -33,7 +33,7 @@ pub(super) struct BackendAlarm {
     /// Limits the backend to one alarm query at a time, to keep their order and be fair to other backends.
     permit: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
-    /// The start time and result of the last read that found the alarm due. Locked during [`Self::wait`].
+    /// The last read that found the alarm due, and when it began. Concurrent [`Self::wait`] calls share it.
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
 }
 

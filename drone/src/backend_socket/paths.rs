@@ -26,7 +26,8 @@ const AWAKE: &str = "awake";
 const OUTSIDE_PREFIX: &str = "/tmp/holdfast-";
 /// The longest path that fits into `sockaddr_un`.
 const PATH_BYTES_MAX: usize = 107;
-/// Mode of the socket: open to all, as callers are checked, and sticky, so that `systemd-tmpfiles` spares it.
+/// The socket's file mode. Anyone may connect, since the drone checks each caller. The sticky bit keeps
+/// `systemd-tmpfiles` from deleting the socket.
 const SOCKET_MODE: u32 = 0o1666;
 const DIR_MODE: u32 = 0o755;
 
@@ -58,7 +59,7 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let is_reached = match reach {
         Reach::Container => true,
         Reach::OwnUser => fits,
-        // Do not check the three innermost directories: the guard recreates them for the backend.
+        // The backend must be able to traverse the path. Its guard recreates the last three directories.
         Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
         Reach::OtherUser => false,
     };

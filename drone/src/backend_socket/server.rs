@@ -27,7 +27,7 @@ const REQUESTS_BURST: NonZero<u32> = NonZero::new(400).unwrap();
 /// Size limit of a request head. This is the smallest value that hyper allows.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 const BODY_BYTES_MAX: usize = 4 * 1024;
-/// Timeout for reading a request's head, and separately its body. It runs on while a save pauses the backend.
+/// Timeout for reading a request's head, and again for its body. Time in which the backend is paused counts.
 const SEND_MAX: Duration = Duration::from_secs(10);
 /// Limits on the time and the bytes spent draining a connection after its response.
 const LINGER_MAX: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(1);
 /// Backoff for retries while the drone is out of a resource, such as file descriptors.
 pub(super) const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 5_000);
 
-/// The pool from which all backends take their connections beyond [`SOCKET_CONNECTIONS_OWN`].
+/// Permits for extra connections, shared by all backends. Each is guaranteed [`SOCKET_CONNECTIONS_OWN`].
 static SHARED_CONNECTIONS: Semaphore = Semaphore::const_new(SOCKET_CONNECTIONS_SHARED);
 /// Limits the connections that stay open after their response, waiting for the caller to close them.
 static LINGERING: Semaphore = Semaphore::const_new(128);

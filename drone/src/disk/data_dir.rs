@@ -265,7 +265,7 @@ impl BackendsDir {
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
-            // Treat unarchived output like a running backend's, so that a noisy backend cannot evict it.
+            // Treat unarchived output as a running backend's, so that it is not deleted to free space.
             let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
                 if let Some(meta) = failures.note(&path, if_there(fs::metadata(&path))).flatten() {
@@ -321,7 +321,7 @@ impl Failures {
 #[derive(Debug, Clone)]
 struct OutputFile {
     is_running: bool,
-    /// A guard may still write to this file.
+    /// True for the current output log, which a guard may still write to, and false for the rotated one.
     is_current: bool,
     /// The modification time of the backend's directory.
     changed: SystemTime,

@@ -76,8 +76,8 @@ impl EventLoop {
             }
             Event::Looked { backend, judged, last, awake_boot_ms } => {
                 if let Some(record) = &last {
-                    // Start the delay before the backend's port is reused now, since its end time is unknown.
-                    // This has no effect on a port that a running backend has.
+                    // Delay the reuse of the backend's port, counting from now, since it is unknown when the
+                    // backend ended. This has no effect on a port that a running backend has.
                     self.ports.start_cooldown(record.address, record.lease);
                 }
                 let is_read = judged.is_some();

@@ -41,7 +41,7 @@ use tracing::{info, warn};
 
 pub const EVENTS_MAX: usize = 1_024;
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout for final saves. Ending the backends takes up to 36 s first, and systemd allows 90 s for both.
+/// How long a stopping drone waits for final saves, after up to 36 s to end backends. systemd allows 90 s.
 const STOP_SAVE_MAX: Duration = Duration::from_secs(50);
 /// How often a stopping drone checks whether the final saves are done.
 const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
@@ -110,7 +110,8 @@ pub struct EventLoop {
     /// Held while old backend directories and output are being removed.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
-    /// Locks on the files of inherited backends not yet given to the runtime, which may run even unguarded.
+    /// Keeps the files of each inherited backend locked until the runtime takes the backend over. Until then
+    /// the backend may be writing to them, even if its guard is dead.
     unexamined: HashMap<String, BackendWatch>,
     is_stopping: bool,
     /// Whether to exit without waiting for final saves. Set by a reload or by a second stop signal.

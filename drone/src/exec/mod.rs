@@ -116,7 +116,7 @@ impl Command {
             self.sizes.send_replace(size);
         }
         let until = Instant::now() + POLL_TIMEOUT;
-        // Fail a large payload at once if the input is locked, so that a command buffers at most one.
+        // Only small requests wait for the input lock. Large ones fail at once, so they do not pile up.
         let locked_by = if given.data.len() > CHUNK_BYTES_MAX { Instant::now() } else { until };
         let mut input = timeout_at(locked_by, self.input.lock()).await.map_err(|_| busy())?;
         let offset_before = input.offset;
@@ -186,7 +186,7 @@ impl Command {
         }
     }
 
-    /// Runs `work` until the caller closes the command or stops polling. Waits for that even if `work` ends.
+    /// Runs `work`, and returns only when the client closes the command or stops polling for its output.
     async fn attend(&self, work: impl Future<Output = ()>) {
         let run = async {
             work.await;

@@ -84,7 +84,7 @@ impl OutputReader {
             let mut changes = self.unread.subscribe();
             let arrival = changes.wait_for(|unread| unread.bytes() > 0 || unread.exit.is_some());
             if timeout_at(until, arrival).await.is_err() {
-                // Repeat the last sequence number in the empty response, so that a queued retry sees no gap.
+                // No output arrived in time. Keep the sequence number, so that a retry of this read is valid.
                 return Ok(ExecOutput { sequence, ..ExecOutput::default() });
             }
             let mut next = ExecOutput { sequence: sequence + 1, ..ExecOutput::default() };

@@ -82,7 +82,7 @@ async fn download(keeper: &FilesKeeper, code: &Code, progress: &Progress) -> Res
     };
     let earlier = on_disk(keeper, code, Checkouts::nearest).await?;
     let copies = Arc::clone(&keeper.copies);
-    // Open `disk` before writing, since syncing it later reports only the write errors after the open.
+    // Open `disk` before the download: syncing it reports only write errors that occur after the open.
     let (incoming, disk) = blocking(move || Ok((copies.incoming()?, File::open(&copies.root)?))).await?;
     let store = keeper.store_of(&code.key());
     let checkout = store.check_out(code.save.id, &incoming.dir, earlier.as_deref(), progress);

@@ -99,7 +99,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
             debug!("cannot ask for unsaved files: {failure}");
             matches!(failure, Failure::NoReply(_))
         });
-        // Drop the unreferenced state of keys that have no working copy.
+        // Forget the in-memory state of keys that have no working copy and that no task is using.
         keeper.slots.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || !slot.working_copy.lock().may_be_forgotten(Instant::now())
         });

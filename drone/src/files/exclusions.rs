@@ -19,7 +19,8 @@ pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
     Ok(Exclude::new(&patterns).unwrap_or_default())
 }
 
-/// Stores the exclude patterns durably. Returns true if they replace others, so that files may be unsaved.
+/// Stores the exclude patterns durably. Returns true if they replace different ones, in which case the last
+/// save may lack files that were excluded then.
 pub(super) fn replace(dir: &Path, patterns: &[String]) -> io::Result<bool> {
     let path = dir.join(FILE);
     let had_file = path.try_exists()?;

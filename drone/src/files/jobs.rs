@@ -180,7 +180,8 @@ async fn history(
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
         .await?;
-    // Hide earlier epochs' incomplete saves. A backup keeps some manifests only for the data in them.
+    // Hide the saves from before a cluster restore that have missing objects. A backup may keep such a save's
+    // manifest only because later saves use data in it.
     let is_inherited = |save: &mut Save| save.id != head && save.id.generation.epoch < logged.log.epoch;
     let inherited: Vec<Save> = saves.extract_if(.., is_inherited).collect();
     if !inherited.is_empty() {

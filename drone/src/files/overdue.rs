@@ -27,7 +27,7 @@ pub(super) async fn reporting_overdue<T>(
         let _done = done.drop_guard_ref();
         work.await
     };
-    // Let an overdue report finish, or it could reach the Raft log after the commit that should clear it.
+    // Never cancel a report in flight: it could reach the Raft log after the save's commit, which clears it.
     let report = async {
         while timeout_at(due.into(), done.cancelled()).await.is_err() {
             slot.working_copy.lock().backlog.is_reported = true;

@@ -109,8 +109,8 @@ impl FilesKeeper {
         }
     }
 
-    /// While disk space is critical, refuses to restart a key that filled the disk until it is saved and a
-    /// cooldown ends. If it cannot be saved, only the cooldown applies, as its backend must clean up.
+    /// While the disk is nearly full, a key that filled it may restart only after a cooldown and a save of
+    /// its files. Files too large to save need only the cooldown, so that the backend can shrink them.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
         let has_to_wait = filled_at.elapsed() < DISK_FULL_COOLDOWN || slot.working_copy.lock().awaits_save();

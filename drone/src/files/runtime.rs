@@ -174,7 +174,8 @@ impl WithFiles {
             None => return agent.tell(Observation::Gone).await,
         };
         slot.working_copy.lock().lend();
-        // Clone `files` to keep its lock through `take_back`, which could otherwise undo a later start.
+        // Keep `files`, which locks the working copy, until `take_back` has marked the copy as unused.
+        // Otherwise the key's next backend could start first, and its copy would be marked as unused.
         spec.files = Some(files.clone());
         let run = |relayed| run_throttled(self.inner, spec, relayed).boxed();
         let is_gone = supervise_files(run, async { Some(care) }, &agent).await;

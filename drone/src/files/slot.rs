@@ -42,7 +42,8 @@ pub(super) struct CapturedSave {
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
-    /// True once a backend that started from a complete save has begun another, which may be inconsistent.
+    /// True if the backend started with all its files saved, and a new save has begun since. That save may
+    /// have caught the files in an inconsistent state.
     pub(super) has_left_complete_save: bool,
 }
 

@@ -31,8 +31,8 @@ pub(super) struct UsageWatch {
 }
 
 impl UsageWatch {
-    /// Starts watching. A directory that may already exceed its limits is measured first. It may keep that
-    /// size, which therefore must not include the new backend's writes.
+    /// Starts watching the directory's size. If it may already exceed its limits, measures it before the
+    /// backend can write to it, because the backend is allowed to keep the size that it started with.
     pub(super) async fn begin(room: &Room, slot: &Arc<KeySlot>, limits: KeyLimits) -> Arc<Self> {
         let last = slot.last_usage.lock().used;
         let is_within = limits.is_unlimited() || last.is_some_and(|used| !used.exceeds(limits.usage()));

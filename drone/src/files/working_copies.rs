@@ -77,8 +77,8 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
     Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
 }
 
-/// Returns when the working copy's metadata last changed to a new save or generation. A file with an older
-/// mtime but a later ctime was restored from a backup.
+/// Returns when the working copy's metadata last recorded a new save or generation. Any file in the copy with
+/// an mtime before that time and a ctime after it was restored from a backup.
 pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
     fs::metadata(dir.join(NOTE))?.modified()
 }

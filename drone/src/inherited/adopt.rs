@@ -48,7 +48,7 @@ impl ProcessHandle {
     /// guard. Also returns true if the guard has exited, since the answer is then unknown.
     pub fn has_child(&self, pid: i32) -> io::Result<bool> {
         let Some(child) = processes::one(pid)? else { return Ok(false) };
-        // Check for the guard's exit only now, since an exit before the read would have reparented the child.
+        // Check for the guard's exit after reading the child's parent, since that exit changes the parent.
         Ok(child.parent == self.pid || processes::is_readable(self.handle.as_raw_fd()))
     }
 

@@ -122,7 +122,8 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Check and await the network only if no backend may be running: a late lease renewal kills it.
+        // Skip the check and the wait for the network if backends may be running. Any delay could make their
+        // lease renewals late, which would kill them.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -172,7 +173,7 @@ impl Isolation {
             }
             sleep(OPEN_RETRY).await;
         };
-        // List the inherited backends' links before publishing the network, which lets starts add more.
+        // List the inherited backends' links first. Once the network is published, new backends add theirs.
         let found = network.attachments().into_iter().map(|it| self.hold(&network, it, None)).collect();
         self.state.send_replace(NetworkState::Open(network));
         survivors.keep_attached(found).await;

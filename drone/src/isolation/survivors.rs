@@ -67,7 +67,7 @@ impl Survivors {
                 drop(attached);
             }));
         }
-        // Keep the unclaimed links until all guards without a journal exit, since any of those may use one.
+        // A backend without a journal may use any of the remaining links, so keep them until its guard exits.
         for guard in without_journal {
             let _ = guard.ended().await;
         }

@@ -124,8 +124,8 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         && let Some(record) = dirs.last_record(&backend)
         && let Some(provenance) = record.options.provenance
     {
-        // Date the output by the backend's files, not by the clock. Dated later, the output could outlive the
-        // controllers' record of its key's deletion, which is what hides it.
+        // Use the backend's file times as its end time, not the current time. The controllers hide a deleted
+        // key's output only for a limited time, and output that is dated too late could outlast it.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
         let times = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok());
         let ended_at = times.max().unwrap_or(SystemTime::UNIX_EPOCH);

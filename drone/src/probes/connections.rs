@@ -26,7 +26,8 @@ use tracing::debug;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time budget for reading TCP tables in one poll. Beyond it, recently used backends are assumed to be busy.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
-/// A draining backend counts as busy this long after a connection closes, since polls miss short connections.
+/// A draining backend counts as busy for this long after a connection closes. Otherwise a series of short
+/// connections could look idle to a poll that falls between two of them.
 const BETWEEN_POLLS_MS: u64 = 100;
 /// Maximum number of rows read from one table. A scan of a larger table fails.
 const ROWS_MAX: usize = 4_000_000;

@@ -37,7 +37,7 @@ enum Readiness {
     Ready,
     StartingPage,
     NotReady,
-    /// The backend responds with errors or rejects every host name, other than by a 403 (maybe a login page).
+    /// The backend answers with 400, 421 or 500. A 403 does not count, since it may be a login page.
     Broken,
 }
 

@@ -158,7 +158,7 @@ fn check_data_dir(data_dir: &Path, last: Option<&LastSettings>) -> Result<(), St
     if let Some(was) = was.filter(|was| was != data_dir && !journals(was).is_empty()) {
         return Err(format!("--data-dir was {was:?}, and the running backends depend on it: {DRAIN_FIRST}"));
     }
-    // Require write access only if the data directory has yet to be created.
+    // Accept an existing data directory even if it is read-only. A new one needs a writable parent.
     if data_dir.join("backends").is_dir() {
         return Ok(());
     }

@@ -47,8 +47,8 @@ use tracing::{error, info, warn};
 
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 pub const MOUNT_BASE_WAIT: Duration = Duration::from_secs(10);
-/// The shorter wait for `--mount-base` while running backends wait for this drone to adopt them. The shortest
-/// lease leaves only 3 s for a drone's restart.
+/// Timeout for checking `--mount-base` at startup if running backends await adoption. It is short because the
+/// shortest lease leaves only 3 s for a drone's restart.
 const MOUNT_BASE_WAIT_ADOPTING: Duration = Duration::from_secs(1);
 const EXIT_FAILED: u8 = 1;
 pub const SHARED_USER_LOSS: &str = "a backend can read and remove the drone's files and those of other backends, and \

@@ -187,7 +187,6 @@ impl Checks {
 
 /// Writes and syncs a test file. Follows no symlink, and unlinks the file first in case the write hangs.
 fn try_writing(path: &Path) -> io::Result<()> {
-    // Remove any file that an earlier attempt left behind.
     let _ = fs::remove_file(path);
     let mut file = File::create_new(path)?;
     fs::remove_file(path)?;

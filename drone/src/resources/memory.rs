@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// Memory is short once less than this percentage is available, and until twice as much is available again.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Memory stalls count only if less than this percentage is free, as a backend at its own limit stalls too.
+/// Stalls on memory indicate a shortage only while less than this percentage is available. With more
+/// available, the cause may be a single backend at its own memory limit.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
 /// The percentage of the last minute in which all tasks may stall on memory. Halved during a shortage.
 const STALLED_PERCENT_MAX: f64 = 40.0;

@@ -58,7 +58,7 @@ pub(crate) fn wildcard_like(ip: IpAddr) -> IpAddr {
 enum Owner {
     /// The port belongs to a backend that has not ended.
     Backend { _claim: Option<UnixDatagram> },
-    /// The port's backend has ended. Holds when, and the delay before reuse that its key's ttl requires.
+    /// The port's backend ended at this instant. The duration is the reuse delay that its key's ttl requires.
     Ended(Instant, Duration),
 }
 

@@ -51,13 +51,13 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
     })
 }
 
-/// Selects which of the processes that are unreadable in `/proc` may be a backend's, and must be waited for.
-/// The backend's guard is not covered, since its file lock shows whether it runs.
+/// Which processes that are unreadable in `/proc` may belong to an ending backend. The drone waits for those
+/// to exit. The backend's guard is not covered, since its file lock shows whether it runs.
 pub(super) enum Suspects {
     All,
-    /// Wait only for the PID namespace's init process, which exits last. Holds its start time, if recorded.
+    /// Only the PID namespace's init is waited for, since it exits last. Holds its start time, if recorded.
     Init(Option<u64>),
-    /// Wait for no process, since a container is found by its cgroup.
+    /// No unreadable process is waited for: the backend is a container, whose processes are found by cgroup.
     None,
 }
 

@@ -54,7 +54,7 @@ impl Guard {
         let (output, stdout) = io::pipe()?;
         let input = pipe::Sender::from_owned_fd(input.into())?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
-        // Make the log the guard's stderr, or the drone's stderr would stay open after the drone exits.
+        // Give the guard its log as stderr. If it inherited ours, it would keep that open after we exit.
         let streams = [stdin.into(), stdout.into(), log.into()];
         let small = GuardProgram::found();
         let exec = prepare_exec(small, program, backend)?;

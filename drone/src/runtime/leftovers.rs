@@ -205,7 +205,7 @@ pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
             }
             Ok(is_left)
         });
-        // Ignore unreadable processes that cannot be the backend's, as any exiting one may be unreadable.
+        // Any exiting process may be unreadable in `/proc`. Ignore those that cannot be the backend's.
         if !unseen.is_empty() {
             let suspects = Suspects::of(&dirs, &id);
             unseen.retain(|(process, _)| suspects.include(process));

@@ -23,8 +23,8 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
     let evidence = evidence.inspect_err(|e| warn!(backend, "cannot read the backend's files: {e}"));
     match evidence.unwrap_or_default().proof() {
         Proof::InitExited => {
-            // Wait for the kernel to kill the PID namespace, whose init unlocks `guard.log` just before that.
-            // A scan is no substitute: from another namespace or user, it would miss the processes.
+            // The PID namespace's init unlocks `guard.log` as it exits, and the kernel then kills the other
+            // processes. Wait for that: a scan from another namespace or user would not see them.
             tokio::time::sleep(Duration::from_millis(KILL_MS_MAX)).await;
             Left::Nothing
         }

@@ -113,8 +113,8 @@ impl Watcher<'_> {
             }
         }
         if said.gone {
-            // The guard closes its output after writing its files. Do not delay the key's release for a hung
-            // disk, or for the guard's exit, in which the kernel tears down the sandbox.
+            // The backend is gone. Wait briefly for the guard to write its files and close its output. Do not
+            // wait for its exit, which includes tearing down the sandbox and would delay the key's release.
             tokio::select! {
                 _ = process.ended() => {}
                 _ = lines.next_line() => {}

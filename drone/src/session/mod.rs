@@ -45,7 +45,8 @@ use writer::{Backlog, Writer};
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// The number of checks for an overdue lease renewal within one response timeout.
 const RENEWAL_CHECKS: u32 = 6;
-/// Minimum timeout for opening a session, since registering can take 1.8 s and ends the old session anyway.
+/// Minimum timeout for opening a session. A controller can take 1.8 s to register the session, and giving up
+/// sooner would not stop that registration from replacing the drone's other session.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// A session that lasts this long resets the reconnect backoff.
@@ -114,8 +115,8 @@ pub struct Session {
     holdings: watch::Receiver<Holdings>,
     /// The results of the drone's health checks, which the session reports.
     pub(crate) condition: watch::Receiver<DroneCondition>,
-    /// The backends' IP, sent with each handshake to ask which of its ports proxies may still route to.
-    /// `None` once a controller has answered. Until then, no session is resumed.
+    /// The backends' IP. Each handshake sends it, to ask which ports at that address proxies may still route
+    /// to. `None` once a controller has answered. Until then, no session is resumed.
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// If set, the session requests the cluster's addresses and publishes them here, for isolated backends.
     pub(crate) addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
@@ -394,7 +395,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // Stop requesting the routed ports. The event loop reserves them before any later spawn.
+                    // Stop asking for these ports. The event loop reserves them before any later spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {

@@ -64,7 +64,7 @@ pub enum KeyNotice {
 pub struct Tally {
     /// Keys that expired instead of being released. Each indicates a lost drone or program.
     pub expired_keys: u64,
-    /// Keys whose renewal came after the midpoint between its due time and the backend's SIGTERM deadline.
+    /// Keys renewed late: past halfway from the time when the renewal was due to the backend's SIGTERM.
     pub late_renewals: u64,
 }
 

@@ -15,7 +15,7 @@ pub struct KeyRecord {
     pub token: FencingToken,
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
-    /// The lease's expiry. If a [lease page](Self::paged) has it, this is stale on disk and updated on reads.
+    /// When the lease expires. For a [paged](Self::paged) key this is stale on disk, and reads correct it.
     pub expires_at_ms: u64,
     /// The key's time in the expiry index, or [`Self::PAGED`]. Only expiry sweeps advance it, not renewals.
     pub indexed_at_ms: u64,
@@ -48,7 +48,7 @@ pub enum KeyHolder {
     Program {
         /// The name that the program reports. Informational only.
         name: String,
-        /// The lock's ttl. Never above the cluster's ceiling; the quarantine after a restore relies on that.
+        /// The lock's ttl. Never above the cluster's maximum, so the wait after a restore outlasts it.
         expiry_ms: u64,
     },
 }
@@ -77,7 +77,7 @@ impl KeyRecord {
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
-    /// Records, on a renewal, that the holder has its token, so withdrawing the attempt cannot free the key.
+    /// Records that the holder has received its fencing token, so `Withdrawal::Attempt` cannot free the key.
     pub(crate) fn mark_received(&mut self) {
         if let Some(claim) = &mut self.claim {
             claim.only_attempt = None;

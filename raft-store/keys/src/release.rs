@@ -20,7 +20,7 @@ pub fn release(
     release_as(cx, key, record, LockEnd::Released)
 }
 
-/// Frees a key. A lock's event gives `reported` as the cause, unless the lock expired or was stopped.
+/// Frees a key, and records an event. For a lock, the cause is `reported`, unless it expired or was stopped.
 pub(crate) fn release_as(
     cx: &mut EntryContext<impl Platform>,
     key: KeyName,

@@ -84,7 +84,7 @@ pub fn renew_round(
     request: &RenewRound,
 ) -> Result<Option<RenewOutcome>, StateError> {
     if cx.superseded_by.is_some() {
-        // This cluster was replaced. Decline, so that the caller retries by key and gets a refusal for each.
+        // A restored cluster has replaced this one. The caller then renews key by key, and each is refused.
         return Ok(None);
     }
     let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
@@ -180,7 +180,8 @@ fn renew_by_records<P: Platform>(
     let own_ttl_ms = match (renewer, &key.holder) {
         (Renewer::Drone(_), _) if key.backend_id() == Some(id) => backend_ttl_ms,
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
-            // Refuse a lock that another client renews: moving it would cost a write and mislead readers.
+            // Refuse a lock that another client renews. Moving it to this client's lease page would cost a
+            // write, and readers rely on a lock staying in its page.
             if key.is_paged() && key.client != client {
                 return Ok(RenewOutcome::Unknown);
             }

@@ -63,7 +63,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // Charge a client at most one page per lock, so that a sweep can handle many small clients.
+                // A client has at most one page to rewrite per lock, so many small clients fit in a sweep.
                 Renewer::Client { .. } => pages.min(members),
             };
         }

@@ -24,10 +24,10 @@ pub const GROUP_DELETED: u32 = 1;
 /// The group of network links with the default outbound rules. Each higher group has an egress allowlist.
 pub const GROUP_INTERNET: u32 = 2;
 
-/// The hop limit (TTL) set on a backend's packets to ports that other backends may use. Drones refuse inbound
-/// packets at or below it; other senders start at 64 or more. Filtering by address is not enough: a backend
-/// sends from its machine's address, which is allowed if a proxy runs there, and the addresses of a newly
-/// joined machine are not yet blocked.
+/// The hop limit (TTL) that marks a packet as a backend's, so that backends cannot reach each other. Drones
+/// set it on outbound packets to the backends' port range, and refuse inbound packets at or below it. Other
+/// senders start at 64 or more. Filtering by address is not enough: a backend sends from its machine's
+/// address, which is allowed if a proxy runs there, and a newly joined machine is not yet blocked.
 const BACKEND_HOP_LIMIT: u8 = 32;
 const BACKEND_PORT_MIN: u16 = 20_000;
 

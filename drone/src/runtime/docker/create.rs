@@ -41,7 +41,7 @@ const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
 const LOG_FILES_MAX: u64 = 2;
-/// A container's log gets `--output-bytes-max` divided by this, the most containers that fit on a bridge.
+/// Each container's log may use `--output-bytes-max` divided by this. A bridge holds this many containers.
 const LOG_SHARES: u64 = 1_024;
 const LOG_BYTES_MIN: u64 = 16 * 1024;
 /// Size of the engine's log buffer. When it is full, output is dropped instead of blocking the container.

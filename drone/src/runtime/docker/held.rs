@@ -32,8 +32,8 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Enables `docker cp` by restoring the source of the mount whose absence blocks a container's restart. Does
-/// nothing with other engines than Docker, which have no second way to block a restart.
+/// Enables `docker cp` by recreating a mount source that was removed to keep the container from restarting.
+/// Only on Docker, where a missing device blocks restarts instead. Other engines have no such substitute.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {

@@ -16,7 +16,6 @@ const BOOT_ID: &str = "io.holdfast.boot-id";
 /// The label with the backend's directory, which holds the guard's lock and the container's start permit.
 const DIR: &str = "io.holdfast.dir";
 
-/// The drone that owns a set of containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     pub cluster: String,

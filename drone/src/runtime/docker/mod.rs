@@ -88,9 +88,7 @@ pub struct DockerConfig {
     pub socket: PathBuf,
     /// The directory that contains all backends' mounts. With `None`, mounts are disabled.
     pub mount_base: Option<PathBuf>,
-    /// The OCI runtime, if not the engine's default.
     pub runtime: Option<String>,
-    /// The operator's log driver and its options, if any.
     pub log: Option<(String, Vec<(String, String)>)>,
     /// Age at which ended containers and unused images are removed.
     pub prune_after: Option<Duration>,

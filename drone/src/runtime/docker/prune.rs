@@ -82,7 +82,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     if runtime.config.prune_after.is_some() {
         runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
     }
-    // Skip backends that a task supervised before or after the listing. The next sweep covers them.
+    // Leave containers alone that were supervised just before or after the listing, until the next sweep.
     let watched_after = runtime.watched();
     let mut seen = describe_all(runtime, list).await?;
     for container in &mut seen {

@@ -122,7 +122,8 @@ impl<'a> HeldProcesses<'a> {
 
     /// Kills the processes of a dead guard and waits for them.
     pub(super) async fn end(mut self) -> Left {
-        // An adopted guard's orphans do not become our children, and can be found only by their environment.
+        // The search below may miss processes of an earlier drone's guard: they do not become our children,
+        // so only their environment identifies them.
         let may_miss = self.is_adopted() && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,

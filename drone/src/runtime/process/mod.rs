@@ -89,7 +89,6 @@ pub struct ProcessRuntime {
     pub(crate) code_at: Option<PathBuf>,
     /// Whether guards accept requests to run commands in their backends. `--no-exec` turns this off.
     pub(crate) takes_commands: bool,
-    /// The backends' network, with `--isolate-backends`.
     pub(crate) isolation: Option<Isolation>,
 }
 
@@ -260,7 +259,7 @@ impl ProcessRuntime {
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;
-            // By default a root drone gives the files to root. A non-root drone already owns them.
+            // Choose the owner of the key's files: the backend's user, or else root if the drone is root.
             let user = process.user.as_deref().or(geteuid().is_root().then_some("0:0"));
             if let Some((files, user)) = spec.files.as_ref().zip(user) {
                 tokio::select! {
