@@ -28,7 +28,7 @@ use std::path::Path;
 impl KeyStore {
     /// Saves `dir`, which must not change meanwhile. Skips sockets, devices and mount points.
     ///
-    /// Always reads every byte. `live` only serves to count changes missed by saves of the running backend.
+    /// Always reads every byte. `live`, the ended backend's tracker, is used only to count changes it missed.
     pub async fn save(
         &self,
         dir: &Path,

@@ -50,7 +50,7 @@ impl ControlGroup {
     fn check_usable(&self) -> io::Result<()> {
         // `cgroup.kill` needs Linux 5.14.
         File::options().write(true).open(self.dir.join("cgroup.kill"))?;
-        // No process can enter a cgroup whose parent is threaded, as a backend's cgroup is.
+        // Fail below a threaded cgroup, such as a backend's, since no process can enter a child of one.
         match fs::read_to_string(self.dir.join("cgroup.type"))?.trim() {
             "domain" => Ok(()),
             _ => Err(io::Error::other("this process is in a threaded one")),
@@ -101,7 +101,7 @@ impl ControlGroup {
         }
         // Drop the shell's handle: the guard kills and reaps it like any child once the cgroup is empty.
         shell.spawn()?;
-        // Leak the pipe, since the shell kills the cgroup when it closes. The command's exec closes its copy.
+        // Leak the pipe: its EOF at the guard's exit makes the shell kill the cgroup. It closes on exec.
         std::mem::forget(kept_open);
         Ok(())
     }

@@ -60,8 +60,8 @@ pub fn kill_all(container: &str) -> io::Result<usize> {
 
 /// Sends SIGTERM once to each process of the container except init, as far as permissions allow.
 ///
-/// Does nothing under gVisor. There the first process is the sandbox, which forwards signals, and is killed
-/// if the gofer (its file server, the init of another PID namespace) exits.
+/// Does nothing under gVisor. There, `init` is gVisor's sandbox, which forwards signals itself. Signalling
+/// its file server (the init of another PID namespace) would get the sandbox killed.
 pub fn term_all_but(init: &Init, container: &str) -> io::Result<()> {
     for pid in roots(container)? {
         if pid != init.pid && is_first_in_namespace(pid)? {

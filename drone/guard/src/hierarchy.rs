@@ -16,11 +16,11 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The parent cgroup of all backends. Using a cgroup controller here keeps systemd from disabling it.
+/// The parent cgroup of all backends. systemd cannot disable a cgroup controller that this cgroup uses.
 const SHARED_PARENT: &str = "holdfast-backends";
-/// The cgroup in which systemd runs a delegated unit's `ExecReload=`. It must be threaded if a sibling is,
-/// but systemd removes it at each restart if it is empty. The backends' threaded cgroups are therefore put
-/// inside it, which keeps it threaded as long as they run, whichever version of the drone starts next.
+/// The cgroup in which systemd runs a delegated unit's `ExecReload=`. It must be threaded, like its siblings,
+/// but systemd removes it at a restart if it is empty. So the backends' threaded cgroups go inside it. It
+/// then stays, and stays threaded, as long as they run, whichever version of the drone starts next.
 const CONTROL: &str = ".control";
 const FREEZER_PARENT: &str = "holdfast-freezer";
 /// How often to try creating a cgroup, since an exiting guard may remove the empty parent meanwhile.
@@ -129,8 +129,8 @@ impl Hierarchy {
     pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
         let is_freezer = self.controller == Controller::Freezer;
         let is_threaded = self.is_v2 && !has_limits && !is_freezer;
-        // Create a threaded cgroup only in a cgroup that is delegated to the drone, since it restricts its
-        // siblings (except directly below the root).
+        // A threaded cgroup restricts its siblings (except directly below the root), so create one only in a
+        // cgroup that is delegated to the drone.
         if is_threaded && !self.is_delegated() {
             return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
         }

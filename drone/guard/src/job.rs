@@ -51,8 +51,8 @@ pub struct Job {
     pub grace_ms: u64,
     /// Descriptors that the guard has inherited, for the command's standard input and output.
     pub streams: [RawFd; 2],
-    /// A process in the caller's process group that blocks all signals. Its pending signals are those that
-    /// the command missed by starting later.
+    /// The PID of a helper in the caller's process group that blocks all signals. Its pending signals are
+    /// those sent to the group before the command started, which are then replayed to the command.
     pub witness: Option<i32>,
 }
 
@@ -107,8 +107,8 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // Start a PID namespace's init. A failure is final, since `unshare` cannot be undone. The command
-            // gets the guard's PID number there, so that `/tmp/file.$$` differs between concurrent commands.
+            // Starts a PID namespace's init. A failure is final, since `unshare` cannot be undone. Inside,
+            // the command gets the guard's PID, so that `/tmp/file.$$` differs between concurrent commands.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
@@ -217,7 +217,7 @@ pub(crate) fn exit_code_of(error: &io::Error) -> i32 {
     if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }
 }
 
-/// Starts a watchdog that empties the PID namespace if its first process, `holdfast run`, is stopped.
+/// Starts a watchdog that empties the PID namespace at the deadline, even if `holdfast run` is stopped.
 fn watch_own_namespace(deadline: &SharedDeadline) -> io::Result<Pid> {
     watchdog::start(watchdog::DISGUISED_NAME, deadline, || {
         // This fails only if no process is left.

@@ -75,7 +75,7 @@ fn run(streams: Streams) -> io::Result<()> {
     }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
-    // Open the network namespaces before listening: a restarted drone expects them in any guard that answers.
+    // Hold the network namespaces before listening, since a drone that reconnects opens them via the guard.
     let _port = network::hold(&arm).inspect_err(|e| {
         report(&Report::NotStarted { late: false, problem: format!("its network: {e}") });
         report(&Report::Gone);
@@ -176,8 +176,8 @@ impl Guard {
             }
             Err(e) => (Err(NotStarted::from_io(e)), None),
         };
-        // Leave the backend's PID namespace, so that the guard can start threads. That is impossible from a
-        // user namespace, so the guard then runs without a logging thread.
+        // Stop putting children in the backend's PID namespace, so that the guard can start threads. In a
+        // user namespace that is impossible, so the guard then runs without a logging thread.
         if self.method != Some(Method::UserNamespace) {
             leave_namespace(&self.container);
         }
@@ -347,8 +347,8 @@ impl Guard {
         self.killing = true;
         kill_all(&self.container, self.backend);
         self.grace = None;
-        // Cancel the timer that would kill this guard, so that it can report the outcome. With ptrace, keep
-        // it as a fallback: there is no watchdog, and one pass over a growing tree may miss a process.
+        // Cancel the alarm that would kill this guard, so that it can report the outcome. Under ptrace, keep
+        // the alarm: there is no watchdog, and one pass over a growing tree may miss a process.
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
@@ -445,7 +445,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // Rearm the timer only until the kill is due: a past time would kill the guard before it reports.
+        // Move the alarm only before the hard deadline: a past time would kill the guard before it reports.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

@@ -215,8 +215,8 @@ pub(crate) fn start_init(
                 // Obey only the guard. As a sender outside the namespace, it has the PID 0.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    // Forward SIGTERM only to a backend. When SIGTERM is sent to all processes, the command
-                    // of `holdfast run` receives it directly.
+                    // Init forwards SIGTERM to a backend, but not to the command of `holdfast run`, which
+                    // already gets any SIGTERM that is sent to all processes.
                     let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);

@@ -336,7 +336,7 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
 }
 
 /// Calls `ask` once for each process that `look` finds, rescanning until no new one appears. Skips processes
-/// started after the first scan, since the others may have started those to clean up.
+/// started after the first scan, which may be clean-up helpers of processes that were already signalled.
 pub fn visit_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,

@@ -94,9 +94,9 @@ impl ResourceLimits {
         }
     }
 
-    /// Returns true if the backend's cgroup goes under the parent cgroup for backends with limits. A backend
-    /// with only `processes_default` gets a threaded cgroup instead if systemd has delegated the drone's
-    /// cgroup, since a threaded one is faster to enter and stays in the drone's unit.
+    /// Returns true if the backend's cgroup goes under the parent for backends with limits. A backend with
+    /// only the default process limit goes there only if the drone's cgroup is not delegated. Otherwise it
+    /// gets a threaded cgroup, which is faster to enter and stays in the drone's systemd unit.
     fn needs_limited_parent(&self, hierarchy: &Hierarchy) -> bool {
         self.has_limits()
             || (self.processes_default.is_some() && self.may_be_sibling && !hierarchy.is_delegated())
@@ -159,8 +159,8 @@ impl ResourceLimits {
         Ok(entrance)
     }
 
-    /// Returns a CPU cgroup for the command of `holdfast run` if the caller's v1 cgroup forbids real-time
-    /// scheduling, since the guard then cannot [get priority](precedence::outweigh_command) over the command.
+    /// Returns a CPU cgroup that keeps the command of `holdfast run` from starving the guard. It is needed
+    /// only if the caller's v1 cgroup denies the guard [real-time priority](precedence::outweigh_command).
     pub(crate) fn for_command() -> Option<Self> {
         let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
         let budget = number(hierarchy.own_and_ancestors().next()?.join("cpu.rt_runtime_us"));

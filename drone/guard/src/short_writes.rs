@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::time::Duration;
 
-/// The shortest pause in polling traced threads. They are polled as the main thread takes all wait statuses.
+/// The shortest interval for polling traced threads. Waiting would race with the main thread's `waitpid`.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(10);
 const WRITES: [i64; 4] = [SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg];
@@ -59,7 +59,7 @@ impl ShortWrites {
         }
     }
 
-    /// Resumes each tracee that is in a ptrace stop. Returns the time until the next call, if one is needed.
+    /// Resumes each tracee that is in a ptrace stop. Returns when to call this again, if any tracee is left.
     pub(crate) fn advance(&mut self) -> Option<Duration> {
         self.tracees.retain(|&thread, write| match step(thread, write) {
             Ok(is_traced) => {
@@ -146,7 +146,8 @@ impl ShortWrite {
         if returned.cs != CODE_64 || rax.cast_signed() <= 0 || is_rewound {
             return None;
         }
-        // Read two words of the tracee's memory: an `iovec`, or at index 1 of a `msghdr`, its `iovec` array.
+        // Reads the `index`th pair of words at `array` in the tracee's memory: an `iovec`'s address and
+        // length, or at index 1 of a `msghdr`, those of its `iovec` array.
         let pair = |array: u64, index: u64| {
             let mut bytes = [0; 16];
             let memory = File::open(format!("/proc/{thread}/mem")).ok()?;

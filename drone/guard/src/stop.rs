@@ -167,7 +167,7 @@ impl Stopper {
             Err(problem) => Ok(Err(problem)),
             Ok(_) => {
                 work(until);
-                // Ignore errors: a guard that timed out has hung up, but its last line is still unread.
+                // Ignore a failed write: a guard that timed out has hung up, but its reply can still be read.
                 let _ = guard.get_mut().write_all(&[1]);
                 let has_lasted: bool = receive(&mut guard, GUARD_TIMEOUT)?;
                 Ok(has_lasted

@@ -19,7 +19,7 @@ enum Phase {
     Ending {
         sent: bool,
         kill_at: i64,
-        /// True if the soft deadline has passed. False if the drone requested the end, and keeps the lease.
+        /// True if the soft deadline has passed. False if the drone asked for the end and holds its lease.
         by_deadline: bool,
     },
     Killing {

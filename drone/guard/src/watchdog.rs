@@ -70,7 +70,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
             return Ok(());
         }
         if lock_after_ms.take().is_some() && boot_ms() < deadline.get() {
-            // Lock the watchdog in memory, so that paging cannot delay its kill. No kernel timer backs it up.
+            // Lock the watchdog in memory: paging must not delay its kill, which no kernel timer backs up.
             precedence::lock_memory();
         }
     }

@@ -16,7 +16,8 @@ use std::time::Duration;
 use tar::{EntryType, Header};
 use tokio::sync::mpsc;
 
-/// How often an export rereads its manifest: a third of the time that a read keeps it in the built-in store.
+/// How often an export rereads its manifest. In the built-in store, each read protects the save from garbage
+/// collection for three times this long.
 const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 impl KeyStore {

@@ -128,7 +128,7 @@ impl Store {
         serde_json::from_slice(&index).map_err(|_| damaged(number, "it is not an index"))
     }
 
-    /// Lists the objects of `folder` that [`name_of`] has named, as (number, part), in ascending order.
+    /// Lists the (number, part) of each object in `folder` whose name has that form, in ascending order.
     pub(super) async fn numbered_objects(&self, folder: &Folder) -> Result<Vec<(u64, u64)>> {
         let listing = self.list(folder).await?;
         let mut objects: Vec<_> = listing.iter().filter_map(|(name, _)| parse(name)).collect();

@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A save's listing above this size (about 5,000 files, or 1 GB of data) must reserve memory first.
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
-/// A save of more files than this leaves megabytes of freed heap, which are then returned to the kernel.
+/// After a save of more files than this, the megabytes of heap that it freed are returned to the kernel.
 pub(crate) const FEW_FILES: usize = 5_000;
 /// The size of the private buffer that each running transfer has, besides the shared ones.
 pub(crate) const OWN_BUFFER_BYTES: usize = 512 << 10;
@@ -174,7 +174,7 @@ impl Transfer {
         Some(Permit { own, shared: Some(self.lane.buffer_bytes.try_acquire(&self.namespace, bytes)?) })
     }
 
-    /// Reserves memory for a listing unless already reserved. On `false`, wait in [`Self::allow_large_tree`].
+    /// Reserves memory for a large listing, once per transfer. Returns false if that would have to wait.
     pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
         let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) else {
             return true;

@@ -67,8 +67,9 @@ impl<C: Clone + Eq + Hash> Ledger<C> {
 }
 
 impl Shares {
-    /// Creates a pool with a reserve, so that a new client need not wait for long transfers. A client that
-    /// holds permits gets more only if a third of its new total stays free: three quarters at most.
+    /// Creates a pool that keeps some permits free, so that a new client need not wait for long transfers. A
+    /// client that holds permits gets more only if at least a third as many as it would then hold stay free.
+    /// One client thus holds at most three quarters of the pool.
     pub fn new(capacity: usize) -> Self {
         let shares = Self::fixed(capacity, (capacity * 3 / 4).max(1));
         shares.0.lock().keeps_reserve = true;

@@ -17,10 +17,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A namespace stays active for this long after a client has waited for it.
 const ACTIVE_FOR: Duration = Duration::from_secs(3);
-/// A burst of uploads is unthrottled for this long, which is enough for most keys that wake briefly. A pause
-/// of the same length ends the burst.
+/// A namespace's burst of transfers runs unthrottled for this long, which is enough for most briefly active
+/// keys. A pause of the same length ends the burst.
 const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
-/// The longest that a start or download holds a throttle permit. A slower one is not limited by this machine.
+/// The longest that a backend's start or a download holds a throttle permit. Work that takes longer is
+/// waiting for something other than this machine's CPUs and disk.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 /// After work that had to queue, its permit stays taken for this multiple of the work's duration.
 const COOLDOWN_FACTOR: u32 = 2;
@@ -89,7 +90,7 @@ struct NamespaceLoad {
     /// Permits for starts and downloads, which cost CPU and disk.
     local: Arc<Semaphore>,
     uploads: Arc<Semaphore>,
-    /// When the first and the latest pack of the current burst of uploads began.
+    /// When the first and the latest pack transfer of the namespace's current burst began.
     packs: Option<(Instant, Instant)>,
 }
 
@@ -143,7 +144,7 @@ impl Throttle {
         self.has_neighbour(namespace, 0) && (load == Load::PackUpload || (self.is_busy)())
     }
 
-    /// Returns the namespace's semaphore for `load`, or `None` for an upload early in a burst.
+    /// Returns the namespace's semaphore for `load`, or `None` while a burst of transfers is unthrottled.
     fn permits(&self, namespace: &str, load: Load) -> Option<Arc<Semaphore>> {
         let now = Instant::now();
         let state = &mut *self.state.lock();

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Returns true if an entry changed after `moment` but has an earlier mtime, as after a restore. Blocks.
+/// Returns true if an entry's ctime is after `moment` and its mtime before, as for a restored file. Blocks.
 pub fn has_backdated_entry(dir: &Path, exclude: Exclude, moment: SystemTime) -> bool {
     let moment = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64);
     let mut tracker = Tracker::new(dir, exclude, None);
@@ -101,6 +101,6 @@ fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Tra
             return Ok(false);
         }
     }
-    // Compare the metadata through `apply`. It fails if a file's attributes differ, which counts as unequal.
+    // Equal means that applying the files' metadata to the catalog neither changes it nor fails.
     Ok(!apply(tracker, catalog, BTreeMap::new(), |_, _| Err(cancelled()))?)
 }

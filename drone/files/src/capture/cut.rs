@@ -36,9 +36,9 @@ impl Cut {
     }
 }
 
-/// Caches the pieces of recently split blocks, since a database's log is reread for every save.
+/// Caches how recently split blocks were cut and hashed, since every save rereads a database's log.
 ///
-/// The key is a block's XXH3, which is much faster than BLAKE3. A forged collision harms only that backend.
+/// Blocks are looked up by XXH3, far faster than BLAKE3. A backend that forges a collision harms only itself.
 #[derive(Default)]
 pub(crate) struct PieceMemo(HashMap<u128, Vec<Cut>>);
 

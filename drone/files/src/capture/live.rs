@@ -89,8 +89,8 @@ impl LiveFiles {
         files.must_save.store(false, Relaxed);
         let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
         tracker.set_baseline();
-        // Limit this scan, since the backend's start waits for it. Each entry takes three steps. A later scan
-        // covers the remaining entries.
+        // Cap this scan, since the backend's start waits for it. A refresh takes three steps per directory
+        // entry. A later scan covers the remaining entries.
         let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
         if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
         {
@@ -253,7 +253,7 @@ impl LiveState {
         Ok(false)
     }
 
-    /// Rereads files that may have changed unnoticed. Returns false if one differs or can't be checked live.
+    /// Rereads files that may have changed unnoticed. Returns false if one differs, or needs a pause to tell.
     fn check_doubts(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();

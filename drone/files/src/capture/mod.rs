@@ -151,7 +151,7 @@ pub(crate) struct Capture<'a> {
     tracker: &'a mut Tracker,
     catalog: &'a mut Catalog,
     memo: Option<&'a mut PieceMemo>,
-    /// The chunks of each file that was read. Without a `memo`, files equal to the last save are omitted.
+    /// The chunks of each file read. Only a running backend's capture includes files equal to the last save.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
     /// The files in `contents` whose content differs from the catalog's.
     pub differing: BTreeSet<Id>,
@@ -352,7 +352,7 @@ impl<'a> Capture<'a> {
         may_defer: bool,
     ) -> Result<bool> {
         let pace = &mut || sink.step(0);
-        // Retry once: the first refresh can overflow the inotify queue by removing watches.
+        // Refresh twice if needed: the first removes watches, whose events can overflow the inotify queue.
         let is_complete =
             self.tracker.refresh(Purpose::Stop, pace)? || self.tracker.refresh(Purpose::Stop, pace)?;
         *quiescent = self.tracker.quiescent(&self.to_read());

@@ -45,7 +45,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
             let Some(node) = is_free.then(|| claim(saved_id)).flatten() else { continue };
             tracker.mirror[id].saved_id = Some(saved_id);
             if tracker.mirror[id].kind() == Kind::Directory {
-                // A rename updates both the directory and its parent, so it is ruled out if either is old.
+                // The directory was not renamed if it or its parent is unchanged: a rename touches both.
                 let has_stayed = tracker.predates_baseline(id) || tracker.predates_baseline(dir);
                 remaining.push((id, saved_id, is_certain && has_stayed));
             } else if is_certain && tracker.predates_baseline(id) && node == tracker.mirror[id].stamp.node {

@@ -19,7 +19,7 @@ const LARGE_HEDGES_MAX: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct Hedges {
-    /// The estimated slowness of large uploads. It rises at once and falls gradually.
+    /// The estimated time per byte of large uploads. The estimate rises at once and falls gradually.
     nanos_per_byte: AtomicU64,
     large: Semaphore,
 }

@@ -94,7 +94,7 @@ pub trait Objects: Send + Sync {
     /// Writes an object, and returns once it is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
-    /// Stores the manifest that completes a save. A manifest copied only for its chunks uses [`Self::put`].
+    /// Stores the manifest that completes a save. One needed only for the file data in it uses [`Self::put`].
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.put(folder, name, pieces).await
     }

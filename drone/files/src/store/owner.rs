@@ -103,7 +103,8 @@ impl Store {
     }
 
     /// Records a backup's retention in an object whose name makes release 0.5 refuse to write to the backup.
-    /// The name includes `epoch`, since 0.5 accepts a name that its restore has copied to the source store.
+    /// A restore by 0.5 copies that name to the source store, after which 0.5 accepts it. The name therefore
+    /// includes `epoch`, which a restore raises.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;

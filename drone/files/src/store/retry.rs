@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long requests are retried in an outage. A proxy holds a response for a save much longer than this.
+/// How long requests are retried in an outage. It is far below the time that a proxy waits for a save.
 const OUTAGE_MAX: Duration = Duration::from_secs(8);
-/// How long a failing deletion is retried. It is short: no client waits, and a refusal must be reported.
+/// How long a failing deletion is retried. No client waits for it, and a denied one should be reported soon.
 const DELETE_OUTAGE_MAX: Duration = Duration::from_secs(3);
 /// Enough retries to hide a closed connection or a brief overload.
 const QUICK_RETRIES_MAX: u32 = 2;

@@ -35,7 +35,7 @@ const ADVANCING_MAX: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// How long the peer may leave the socket's backlog unacknowledged.
 const UNDELIVERED_TIMEOUT: Duration = Duration::from_secs(30);
-/// The base time limit of a transfer that only trickles. Each byte transferred extends it by a millisecond.
+/// The time limit of a transfer that progresses very slowly. Each byte transferred adds a millisecond.
 const TRICKLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy)]

@@ -81,7 +81,8 @@ impl KeyStore {
             }
         }
         for &id in named {
-            // Skip a deleted checkpoint, which a cluster restored from a backup can still name.
+            // Keep all that a damaged checkpoint may need. Skip a missing one, which a restored cluster can
+            // still name after its deletion.
             if !self.spare(id, &mut garbage).await? && present.contains(&id) {
                 garbage.retain(|object| object.save > id);
             }

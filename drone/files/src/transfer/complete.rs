@@ -22,7 +22,7 @@ pub(crate) type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     pub store: &'a Store,
-    /// Whether to verify each copied chunk's hash. Replicas of the built-in store verify whole objects.
+    /// Whether to verify each copied chunk's hash. The built-in store's replicas check whole objects instead.
     pub is_verified: bool,
     pub objects_at_once: usize,
 }
@@ -90,7 +90,8 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Copy older saves' manifests last: until this save is complete, one could pass for the latest save.
+        // Copy packs first. An older save's manifest, needed for its data, would look like the latest save
+        // until this save's manifest is written.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await?.1 } else { Chunks::new() };

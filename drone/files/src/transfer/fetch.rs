@@ -16,7 +16,8 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// The size limit of a request whose chunks get copied elsewhere. The memory budget counts only the copy.
+/// The size limit of a read whose chunks are then copied to another buffer. It is small, since the memory
+/// budget counts only that other buffer.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
 /// The limit on a transfer's concurrent requests in `read_chunks`.
 pub(crate) const REQUESTS_MAX: usize = 8;
@@ -202,7 +203,7 @@ impl KeyStore {
     }
 }
 
-/// Reserves `bytes` of memory for a listing, freeing `prefix` if it must wait. Returns what `prefix` holds.
+/// Reserves `bytes` of memory for a listing. Returns the cached `prefix`, which is dropped if this must wait.
 async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
     if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;

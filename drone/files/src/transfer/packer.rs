@@ -52,7 +52,7 @@ impl Packer {
         if self.uploads.is_closed() { Err(cancelled()) } else { self.transfer.step(bytes) }
     }
 
-    /// Counts a name or block toward the size of a full save's listing. Waits for memory once that is large.
+    /// Counts one more name or block in the save's listing. Once the listing is large, waits for its memory.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
         if self.steps > SMALL_LISTING_STEPS && !self.transfer.try_allow_large_tree(LARGE_LISTING_BYTES) {

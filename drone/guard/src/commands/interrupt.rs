@@ -100,7 +100,7 @@ impl Targets {
         let (mut found, _) =
             split_subtrees(all, |it| self.is_known(it) || (!is_id_reused && is_in_session(it.pid)));
         if let Interruption::HangUp { is_terminal, is_input_cut } = self.interruption {
-            // Detect processes whose input was cut off: they would wait forever, so even `nohup` ones end.
+            // A process whose stdin was cut off would wait forever, so it is ended even under `nohup`.
             let lacks_input = |it: &Process| {
                 is_input_cut && fs::read_link(input_of(it)).is_ok_and(|file| file != Path::new("/dev/null"))
             };

@@ -28,7 +28,7 @@ pub struct EngineExec {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct CommandRequest {
     pub command: Vec<String>,
-    /// The drone's descriptors for the command's stdin, stdout and stderr. Open until the guard replies.
+    /// The drone's descriptors for the command's stdin, stdout and stderr, kept open until the guard replies.
     pub streams: [RawFd; 3],
     pub is_terminal: bool,
     /// The working directory. A relative path starts at the backend's working directory.

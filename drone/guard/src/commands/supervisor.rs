@@ -17,8 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const STACK_BYTES: usize = 256 * 1024;
-/// If the engine's stream stays open this long after a command exits, background processes still hold the
-/// command's output. Docker ends the stream after 2 s in that case, and at once otherwise.
+/// How long to wait for the engine's stream to end after a command exits. Docker ends it at once, unless
+/// background processes still hold the command's output: then it takes 2 s.
 const PROMPT_END: Duration = Duration::from_secs(1);
 
 /// A command's first process, which leads its session.

@@ -83,7 +83,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     for (tree, path) in own_dirs {
         tree.cover(path)?;
     }
-    // Fill `/run` last, so that the backend's user owns no directory in a path that the guard enters as root.
+    // Fill `/run` last, so that the guard, as root, never enters a directory that the backend's user owns.
     run.create(account.uid, account.gid).context("/run")?;
 
     let maintenance = MountMaintenance { of_machine, own, inherited, etc };

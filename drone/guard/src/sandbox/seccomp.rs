@@ -79,7 +79,7 @@ impl SyscallFilter {
             program.push(skip_unless(abi.arch, rules.len() as u8));
             program.extend(rules);
         }
-        // Kill on any other architecture, which makes the sandbox's probe fail.
+        // Kill a process of an unknown architecture, so that the sandbox's probe fails on such a machine.
         program.push(statement(BPF_RET, libc::SECCOMP_RET_KILL_PROCESS));
         Self(program)
     }

@@ -52,7 +52,7 @@ pub(super) fn obstacle(arm: &Arm, error: Errno) -> Option<String> {
     }
 }
 
-/// Describes a likely mistake in a command whose exec may still succeed, as by libc's fallback to `/bin/sh`.
+/// Describes a likely mistake in the command. Its exec may still succeed, since libc falls back to `/bin/sh`.
 pub(super) fn warning(arm: &Arm) -> Option<String> {
     let name = arm.command.first()?;
     let program = find(arm, name).filter(|program| is_executable(program))?;

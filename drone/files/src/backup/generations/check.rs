@@ -54,7 +54,7 @@ impl KeyStore {
     /// Verifies every byte that these saves need, and repairs bad objects from `source` where it can.
     pub(super) async fn read_saves(&self, ids: BTreeSet<SaveId>, source: Option<&Self>) -> Result<SavesRead> {
         let mut read = SavesRead::default();
-        // Read the oldest save first: it uses the most of a shared object, so the object is read only once.
+        // Go oldest first: the oldest save uses most of a shared object, so later saves need not reread it.
         for id in ids {
             if let Err(why) = finding(self.read_in_full(id, source, &mut read).await)? {
                 read.damage.insert(id, why);

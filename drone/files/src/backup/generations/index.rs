@@ -36,7 +36,8 @@ pub struct BackupGeneration {
 pub(super) struct GenerationIndex {
     /// How long a superseded generation is kept, in milliseconds. With 0, only the last one is.
     pub keep_ms: u64,
-    /// The cluster time elapsed between backup runs, in total. Ages use it, as a wall clock may be wrong.
+    /// The backup's own clock: the sum of the cluster time that has passed between runs. The ages of
+    /// generations are measured on it, since a wall clock may be wrong.
     pub clock_ms: u64,
     /// The cluster id and the cluster time of the last run.
     cluster: (String, u64),

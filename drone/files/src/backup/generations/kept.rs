@@ -96,7 +96,7 @@ impl KeptSaves {
         self.saves.iter().map(|kept| kept.save.id).max()
     }
 
-    /// Records `save` as the key's latest. `earlier` is the history in its manifest.
+    /// Records `save` as the key's latest. `earlier` is the earlier saves that its manifest lists.
     pub(super) fn advance(&mut self, save: Save, earlier: &[Save], hold: Option<SaveHold>, now: RunStamp) {
         if self.head().is_some_and(|head| head.save.id == save.id) {
             return;

@@ -260,7 +260,7 @@ impl<'a> BackupRun<'a> {
         Ok(())
     }
 
-    /// Checks the controllers' backups. Drops damaged backups from their generations, and returns them.
+    /// Checks the controllers' backups. Removes damaged ones from the index, and returns their numbers.
     async fn check_controllers(&mut self) -> Result<Vec<u64>> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();
@@ -363,7 +363,7 @@ async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)])
         let manifest = finding(key.manifest(save.id).await)?.ok();
         match &manifest {
             Some(manifest) => manifest.objects().for_each(|name| _ = survey.garbage.remove(&name)),
-            // Keep all objects up to this save: its damaged manifest may be repaired, and need any of them.
+            // The manifest is damaged. It may be repaired, so keep every object that it could refer to.
             None => survey.garbage.retain(|name| name.save > save.id),
         }
         if manifest.is_none_or(|manifest| key.check_listed(&manifest, listing).is_err()) {

@@ -57,7 +57,7 @@ impl Backup {
                 newest.map_or(Ok(GenerationIndex::default()), |it| GenerationIndex::decode(&it))
             })
             .await?;
-            // Ignore a 0 in the index: version 0.7 also writes it if no retention was chosen.
+            // Treat a retention of 0 in the index as unset, since version 0.7 writes 0 for that too.
             let retention_ms = store.backup_retention().await?.or(Some(index.keep_ms).filter(|ms| *ms > 0));
             index.keep_ms = retention_ms.unwrap_or(0);
             let is_expected = !stored.is_empty() || index.keep_ms > 0;

@@ -46,10 +46,10 @@ impl DirectWrites {
         }
         let stamp = Stamp::of(&rustix::fs::fstat(file)?).ok_or(ErrorKind::InvalidInput)?;
         let len = stamp.node.size.min(SCRATCH_BYTES_MAX);
-        // Detect a just-written executable. On ext4 the wait opens it for writing, which would fail an exec.
+        // Spare a just-written executable: on ext4, waiting opens it for writing, which fails its exec.
         let is_new_program = stamp.node.mode & 0o111 != 0 && !stamp.is_past();
         let result = match rustix::fs::fstatfs(file)?.f_type as u32 {
-            // A write that lands in an empty file changes its size, which is a part of the stamp.
+            // An empty file needs no wait: a late write changes its size, so it is noticed anyway.
             EXT4 | XFS if len == 0 => Ok(()),
             EXT4 if is_new_program => Err(ErrorKind::ExecutableFileBusy.into()),
             EXT4 => exchange_no_blocks(file, &scratch_beside(dir, len)?),

@@ -83,7 +83,7 @@ impl Inotify {
         let queued = rustix::io::ioctl_fionread(&self.fd).unwrap_or(u64::MAX);
         let mut buffer = [MaybeUninit::uninit(); EVENTS_BYTES];
         let mut reader = inotify::Reader::new(&self.fd, &mut buffer);
-        // Bound the reads needed for the queued bytes: each read but the last fills over half of the buffer.
+        // Limit the reads to enough for the events queued so far. A read fills at least half of the buffer.
         let mut reads_left = queued.div_ceil(EVENTS_BYTES as u64 / 2);
         while reads_left > 0 || !reader.is_buffer_empty() {
             reads_left -= u64::from(reader.is_buffer_empty());

@@ -66,8 +66,8 @@ enum Task {
     Visit(Id),
 }
 
-/// Two inotify instances. In a single one, a directory's watch for attributes would also report every write
-/// to its children, and flood the events about names.
+/// Two inotify instances: one for changes to inodes, one for changes to directories' names. In a single one,
+/// a directory's watch would also report every write to its children, and drown the name events.
 struct Watches {
     inodes: Inotify,
     names: Inotify,
@@ -146,7 +146,7 @@ impl Tracker {
 
     /// Records that the directory currently equals the last save. Blocks.
     pub fn set_baseline(&mut self) {
-        // Wait until any further change would alter the root's timestamps. A download changes the root last.
+        // Wait until a new change would alter the root's timestamps, the newest ones after a download.
         rustix::fs::stat(&self.dir).ok().as_ref().and_then(Stamp::of).inspect(|stamp| stamp.outlast());
         self.baseline = stamp::has_trusted_times(&self.dir).then(Baseline::now);
         self.is_first_scan = true;
@@ -210,7 +210,7 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // Ignore a directory's mtime, except in the first scan, which has no other sign of a deletion.
+            // A directory's new mtime needs no save, except in the first scan, where it may mean a deletion.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }
@@ -323,7 +323,7 @@ impl Tracker {
         added.is_ok()
     }
 
-    /// Removes an inode's inotify watch, so that it is polled. Opening a file would end its watch anyway.
+    /// Removes an inode's inotify watch, so that it is polled. Done before opening a file, which fires it.
     fn unwatch(&mut self, id: Id) {
         self.candidates.insert(id);
         if let Some(watches) = &mut self.watches {

@@ -35,7 +35,7 @@ use std::path::Path;
 const F_SETSIG: libc::c_int = 10;
 /// A read of a file in use rechecks its metadata after this many blocks, and aborts if that has changed.
 const BLOCKS_PER_CHECK: usize = 256;
-/// With more files than this to flush, each is first tested for writers, which may spare its slow flush.
+/// With more files than this to flush, each is first checked for writers. One without any needs no flush.
 const WRITEBACKS_MAX: usize = 8;
 
 /// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
@@ -47,8 +47,8 @@ pub(crate) struct WriterCache<'a> {
 }
 
 impl<'a> WriterCache<'a> {
-    /// Creates an empty cache. No file may have a [very recent](Stamp::is_fresh) timestamp, or one query
-    /// about the writing processes would not hold for all files.
+    /// Creates an empty cache. The files' timestamps must be too old to [hide a change](Stamp::is_fresh), or
+    /// one cached answer about the writing processes would not hold for all files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -73,7 +73,7 @@ pub(crate) enum ReadMode<'a> {
     Compare,
     /// The writers are stopped. A read lease cannot disturb them, but flushing the file would take too long.
     Stop,
-    /// The writers are running. A read lease is tried on idle files, or on all if they are too many to flush.
+    /// The writers are running. A read lease is tried only on idle files, or on every file if `are_many`.
     Running { witness: &'a WriterCache<'a>, are_many: bool },
     /// The writers are running, but the file is not memory-mapped and has been flushed. Both were ensured
     /// after its timestamps became too old to hide a change.

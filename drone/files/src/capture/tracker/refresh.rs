@@ -263,7 +263,7 @@ impl Tracker {
         self.enqueue(id);
     }
 
-    /// Records a possible rename in `dir`. Without inotify, directory timestamps reveal renames instead.
+    /// Notes that a rename in `dir` may be in progress. Only a tracker that uses inotify needs to know.
     fn note_rename(&mut self, dir: Id) {
         if self.is_watched() {
             self.renamed_in.insert(dir);

@@ -29,7 +29,7 @@ pub(super) fn has_trusted_times(dir: &Path) -> bool {
 pub(super) fn has_fine_times(dir: &Path) -> bool {
     let probe = || -> io::Result<bool> {
         let file = tempfile::tempfile_in(dir.parent().unwrap_or(dir))?;
-        // F2FS can seem to have fine-grained times, but only reuses the latest that any file system has set.
+        // Exclude F2FS: it only copies the latest fine-grained time that another file system has set.
         if file.metadata()?.dev() != dir.metadata()?.dev()
             || rustix::fs::fstatfs(&file)?.f_type as u32 == F2FS
         {

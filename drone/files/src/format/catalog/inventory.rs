@@ -176,8 +176,8 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// Returns true if the object's used bytes are under 40 %, or fewer than its manifest's overhead. With
-    /// 50 %, most saves of a database would copy a block, as they use just under half of the previous object.
+    /// Returns true if the used bytes are under 40 % of the object, or fewer than its manifest part. At 50 %,
+    /// most saves of a database would compact, since they use just under half of the previous object.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }

@@ -134,7 +134,7 @@ impl Catalog {
         self.index.values().copied().chain(self.leaves.values().map(|leaf| leaf.stored)).flatten()
     }
 
-    /// Marks the pages stored in objects being compacted as changed. Returns the files with data there.
+    /// Marks as changed the pages in objects that compaction drops. Returns the files with data in those.
     pub fn evacuate(&mut self) -> Result<Vec<SavedId>> {
         self.close()?;
         let is_leaving = |slot: u32| self.inventory.is_leaving(slot);
@@ -202,8 +202,8 @@ impl Catalog {
         Ok(items)
     }
 
-    /// Takes the decoded leaf that contains `keys.start`. Also returns the index range of its items within
-    /// `keys`, and the key at which that part ends. The caller must put the leaf back.
+    /// Takes out the decoded leaf that contains `keys.start`, which the caller must put back. Also returns
+    /// the indexes of its items that lie in `keys`, and the key at which the leaf or `keys` ends.
     fn take_open(&mut self, keys: Range<Key>) -> Result<(OpenLeaf, Range<usize>, Key)> {
         let key = floor(&self.leaves, keys.start);
         let leaf = match self.open.take_if(|open| open.key == key) {
