@@ -56,8 +56,8 @@ impl LeaderSearch {
     }
 }
 
-/// Refuses an acquisition if the replicas' checksums differ, even before the state records that. Does not
-/// refuse commands for their format level, because a lagging replica does not know the current level.
+/// Refuses an acquisition if the replicas' checksums differ, even before the state records that. The format
+/// level that a command needs is not checked here, because a lagging replica may not know the current level.
 pub fn early_refusal(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
     command.acquires().then(|| refused(replica, refusal))
@@ -172,7 +172,7 @@ fn next_waiter_claim(replica: &Replica, command: &Command) -> Option<Queued> {
     };
     proposed.send(ProposedClaim { at: Instant::now(), answer: answer.boxed() }).ok()?;
     let entry = Proposed::new(replica.encode(&proposal), replica.stamper.clone(), None);
-    // Take no admission slot for this entry: there is at most one per release, which was admitted itself.
+    // This entry needs no slot in the in-flight limit: each release holds a slot, and adds at most one entry.
     Some((entry, Responder { result, until_commit: None, _slot: None }))
 }
 

@@ -26,7 +26,7 @@ pub struct InFlight {
     /// Limits, per lane, the bytes forwarded to the leader, so that one lane cannot flood their connection.
     forwarded: Budget,
     own_requests: Pace,
-    /// Throttles forwarded proposals, because they also cause work for the drones connected to this leader.
+    /// Throttles proposals forwarded by peers, which also cause work for this leader's connections to drones.
     requests_of_peers: Pace,
 }
 
@@ -87,7 +87,7 @@ impl Admitted<'_> {
         let began = tokio::time::Instant::now();
         let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
         let taken = async {
-            // Skip throttling within a batch of proposals: it was throttled as a whole and must not split.
+            // Do not throttle a proposal inside a batch: the batch was throttled already, and must not split.
             if from == to && self.lane == Lane::Requests && !is_gathering() {
                 self.pace.begin().await;
             }

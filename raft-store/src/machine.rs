@@ -36,7 +36,7 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub struct AppliedTo {
     pub index: u64,
     pub cluster_time_ms: u64,
-    /// The sum of the pauses in cluster time, each at least [`PAUSE_MS_MIN`], between entries applied here.
+    /// The total length of all gaps of at least [`PAUSE_MS_MIN`] between the timestamps of applied entries.
     pub gaps_ms: u64,
 }
 

@@ -297,8 +297,8 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         enable_leader_restore: Some(false),
         // Forbid a follower's log to shrink: a member that loses its disk must rejoin under a new id.
         allow_log_reversion: Some(false),
-        // A returning member's status messages reset this replication backoff. A new member sends none while
-        // it opens its databases, so the backoff grows in small steps.
+        // Grow the replication backoff in small steps, so that a new member is reached soon after it has
+        // opened its databases. Only then does it send status messages, which reset the backoff.
         backoff: Some("5ms 10ms 15ms ...1s".into()),
         ..Config::default()
     };

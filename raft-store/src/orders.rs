@@ -108,7 +108,7 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         match answer {
             Err(MemberError::NotLeader) => {}
             Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
-            // Retry: an earlier attempt, whose outcome is unknown, may itself be causing this refusal.
+            // Retry, since the refusal may be caused by an earlier attempt that did take effect.
             Err(MemberError::Busy(_) | MemberError::Invalid { .. }) if doubt.is_some() => {}
             definite => return definite,
         }

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 /// Most requests that start in the time that a task needs to pass through Tokio's run queue.
 const AHEAD_MAX: usize = 32;
-/// How many permits are returned at once. Requests can start on the other half while these are outstanding.
+/// How many permits are returned at once: half of them, so that requests can use the other half meanwhile.
 const HALF: usize = AHEAD_MAX / 2;
 /// Permits are returned after this long at most, so that peers' proposals start even if the runtime is stuck.
 const PASS_MAX: Duration = Duration::from_millis(250);

@@ -160,7 +160,7 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // Send the waiting peer the commit index now. Skip non-members, to bound memory use.
+                    // Send the commit index at once to the waiting peer. Skip non-members, to bound memory.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }
@@ -307,8 +307,8 @@ impl PeerServer {
             }
             Ok::<(), io::Error>(())
         };
-        // After the peer's last request, keep sending the pending responses. If the writer ends first, the
-        // leader has changed, so drop the remaining requests.
+        // Once the leader stops sending, finish writing the pending responses. If the responses end first,
+        // the leader has changed, so drop the remaining requests.
         let mut reader = std::pin::pin!(reader);
         let mut writer = std::pin::pin!(writer);
         tokio::select! {

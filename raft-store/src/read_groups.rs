@@ -52,7 +52,7 @@ impl ReadGroups {
                 // Wait only briefly for the previous batch, since the leader may be distant or silent.
                 let _ = C::timeout(GROUP_WAIT_MAX, in_flight.next()).await;
             }
-            // Yield, so that pending requests join this group and the last group's readers respond first.
+            // Yield, so that more reads can join this batch, and the previous batch's readers can respond.
             tokio::task::yield_now().await;
             let group = self.group_of(first);
             let confirmation = confirm();
@@ -60,7 +60,6 @@ impl ReadGroups {
         }
     }
 
-    /// Drains the queued readers into a group that begins with `first`.
     fn group_of(&mut self, first: Reader) -> Vec<Reader> {
         let waiting = self.0.len();
         let mut group = Vec::with_capacity(1 + waiting);

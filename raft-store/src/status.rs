@@ -48,7 +48,7 @@ pub struct StoreMetrics {
     pub applies: Histogram,
     /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Key renewals that used over half the time between being due and SIGTERM. One replica counts each.
+    /// Key renewals that came over halfway from their due time to SIGTERM. Only the leader counts them.
     pub late_renewals: u64,
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.

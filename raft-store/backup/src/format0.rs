@@ -84,7 +84,7 @@ pub(crate) fn convert(row: Row, now_ms: u64, rows: &mut Vec<Row>) -> Result<(), 
         Table::Drones => encode(&DroneRecord::from(decode::<Drone>(&value)?)),
         Table::Terminated | Table::DroneNames => value,
         Table::SuppliedIds => {
-            // Block reuse of this backend id for a full period from now, since format 0 has no end time.
+            // Block reuse of this backend id for the whole retention period: format 0 stored no expiry.
             let key = row_keys::timed(now_ms.saturating_add(SUPPLIED_ID_KEEP_MS), &key);
             rows.push(Row { table: Table::SuppliedEnds, key, value: Vec::new() });
             value

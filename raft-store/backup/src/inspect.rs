@@ -31,7 +31,7 @@ pub struct Summary {
     pub as_of: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The cluster time at which a restored cluster was formed. That clock resumes from `restored_from`.
+    /// If the cluster was restored from a backup: the cluster time at which it resumed from that backup.
     #[serde(skip)]
     pub formed_at_ms: Option<u64>,
     /// Peer addresses by member id.

@@ -246,7 +246,8 @@ async fn persist_split(
     unwritten: &mut bool,
 ) -> Option<Note> {
     let settled = |note: &Note| {
-        // Once a checksum split is recorded in the replicated state, only an operator can end it.
+        // Clear the local note of differing checksums only if the replicated state records no disagreement,
+        // since only an operator can end a recorded one.
         record.split.is_none()
             && (record.accepted.is_some_and(|accepted| accepted.index >= note.index)
                 || matches!(verdict, Verdict::Agrees { index } if *index >= note.index))

@@ -5,7 +5,8 @@
 
 use holdfast_keys::TOKEN_MAX;
 
-/// How far a restore advances the log index if the clock is wrong. Fewer entries than this follow any backup.
+/// How far a restore advances the log index if the wall clock is wrong. The old cluster is assumed to have
+/// written fewer entries than this since the backup.
 pub const INDEX_JUMP: u64 = 1 << 32;
 
 /// Returns a restored log's first index. `known` is the largest known token; both times are wall-clock times.

@@ -86,7 +86,7 @@ pub struct Restored {
     pub backup: Summary,
     /// The index at which the new log begins. Every new token is larger.
     pub index: u64,
-    /// True if `index` is above the wall clock in microseconds, so a later restore may start its log lower.
+    /// True if `index` exceeds the wall clock in microseconds. A later restore could then reuse log indexes.
     pub is_ahead_of_clock: bool,
     pub cluster_id: String,
     pub member_id: u64,
@@ -181,8 +181,8 @@ struct Plan {
     /// The backup's bytes, if the source is a data directory rather than a file.
     in_memory: Option<Vec<u8>>,
     backup: Summary,
-    /// The new cluster's format level. It is the backup's, so that the release that made the backup can join,
-    /// unless allowing longer ttls needs a higher one.
+    /// The new cluster's format level. Normally the backup's, so that the release that made the backup can
+    /// join. It is higher only if the backup's level does not support the requested ceiling on ttls.
     format_level: u32,
     lease: LeaseConfig,
     max_ttl_ms: Option<u64>,
@@ -360,7 +360,7 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Keep the record of past backups, from which the next backup detects an unmounted target disk.
+            // Keep the record of past backups, so that an empty backup target is seen as an unmounted disk.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -431,7 +431,7 @@ impl<'a> Carry<'a> {
                         kept.push((Table::SuppliedEnds, row_keys::timed(forget_at_ms, &key), Vec::new()));
                     }
                 } else if backend.drone.presence == Presence::Leaving {
-                    // Index the backend as terminated, which is otherwise done only once it frees its key.
+                    // Add the backend to the `terminated` index. It has ended, but had not yet freed its key.
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
                     kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
@@ -446,7 +446,8 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // Keep the drone's file store, so that taking the store over waits for its unsaved files.
+                // Remember which file store the drone used. When the new cluster takes that store over, it
+                // must wait for this drone's unsaved files.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;
                 if let Some(store) = store {

@@ -15,9 +15,9 @@ const SLOW_FACTOR: u32 = 4;
 /// The longest round trip at which a leader counts a peer as reachable. Other members use the shorter
 /// [`NEAR`]; the margin keeps leadership from flapping.
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
-/// How long a member that gave up leadership because of load cannot win it back by having lower latency.
+/// How long an ex-leader that was slow only under load is not chosen as a faster replacement for the leader.
 const SLOW_LEADER_COOLDOWN: Duration = Duration::from_secs(3_600);
-/// Each failed election lengthens the wait for the next one's result, for slow disks, up to this factor.
+/// Caps the factor by which failed elections multiply the election timeout, which allows for slow disks.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// The cooldown after a failed hand-over, in multiples of [`Timing::steady`]. Each attempt pauses writes.
 const HAND_OVER_COOLDOWN: u32 = 10;
@@ -134,7 +134,7 @@ fn is_far_faster(one: Option<Duration>, other: Option<Duration>) -> bool {
     other >= SLOW && (other >= one.saturating_mul(SLOW_FACTOR) || (one <= NEAR && other > NEAR_FOR_LEADER))
 }
 
-/// Counts the voters, including this member, that are within round trip `near` and quickly reach a quorum.
+/// Counts the voters, this one included, that are at most `near` away and have a fast link to a quorum.
 fn reach(own: &Own, quorum: Option<Duration>, links: &Links, near: Duration) -> usize {
     let serves = |link: &Link| link.round_trip <= near && link.pulse.quorum.is_some_and(|its| its <= NEAR);
     let others = links.iter().filter(|(id, link)| own.voters.contains(**id) && serves(link)).count();
@@ -182,8 +182,8 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        // If another voter is far faster, base the commit timeout on that voter's round trip, because queued
-        // entries inflate the round trip of a slow leader.
+        // Choose the round trip from which the commit timeout is computed. Use another voter's if that is far
+        // shorter, because a slow leader's own round trip is inflated by its queued entries.
         let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
         let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
         let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
@@ -273,7 +273,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // Wait for a peer that still has a leader: it may soon be a candidate with a longer log.
+                // Let a peer that still has a leader go first: it may soon stand with a longer log.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }
@@ -316,8 +316,8 @@ impl Decider {
         Some(Action::HandOver { to, is_faster })
     }
 
-    /// Returns whether this member was slow only while it led. Such a member is not made leader again for its
-    /// speed: load slows down whichever member leads, so leadership would rotate forever.
+    /// Returns whether this member was slow only while it led. If so, being faster does not make it the
+    /// target of a hand-over: load slows down whichever member leads, so leadership would rotate forever.
     fn was_slow(&mut self, now: Duration, quorum: Option<Duration>) -> bool {
         let steady = self.timing.steady();
         self.was_slow.take_if(|(at, slow)| {

@@ -13,7 +13,7 @@ const RTT_SAMPLES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
-    /// The median round trip. Uses the larger of both ends' values, since a CPU-starved end underestimates.
+    /// The median round trip: the larger of the two members' values, since one short of CPU measures too low.
     pub round_trip: Duration,
     /// The larger of `round_trip` and the last measurement, because the median lags behind a change.
     pub latest: Duration,

@@ -237,7 +237,7 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     if !prober.small_arrived(election.now(), took, round_trip, needs_narrow) {
         return None;
     }
-    // Measure the round trip afresh, as the stored median lags, and before the large probe inflates it.
+    // Measure the round trip again, since the stored median lags. Do it before the large probe inflates it.
     let round_trip = pulse_round_trip().await?;
     let is_in_time = tokio::select! {
         biased;

@@ -42,8 +42,8 @@ impl LogStore {
         written.blocking_recv().map_err(writer_stopped)?
     }
 
-    /// Purges the log up to the installed snapshot `held`, if a crash interrupted that purge. openraft omits
-    /// it if the log's last entry has a later term than the snapshot, and would then leave a gap in the log.
+    /// Purges the log up to the installed snapshot `held`, if a crash interrupted that purge. openraft would
+    /// skip the purge, leaving a gap, if the log's last entry has a later term than the snapshot.
     pub async fn finish_install(&mut self, held: LogId) -> io::Result<()> {
         let last = self.shared.tail().last;
         if last.is_some_and(|last| last > held && last.index < held.index) {
@@ -207,8 +207,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 tail.last = Some(log_id);
             }
             if tail.last == tail.purged {
-                // Forget the timestamp of the last entry, which may be uncommitted, because the log is empty.
-                // After a snapshot, cluster time comes from the state instead.
+                // The log is now empty, so forget its last timestamp, which may be from an uncommitted entry.
+                // Cluster time then continues from the applied state.
                 self.shared.stamper.set_last_in_log(0);
             }
             continues

@@ -295,7 +295,7 @@ impl LogStore {
             }
             entries.push(decode_entry(index, &Bytes::from(value)).map_err(io_error)?);
         }
-        // Fail on a gap between the entries on disk and in memory, unless the log begins in memory.
+        // Fail if the entries read from disk end before `disk_end`, where those in memory begin.
         if expected.is_some_and(|expected| expected != disk_end) {
             return Err(io_error(format!("the log has a hole before index {disk_end}")));
         }

@@ -181,8 +181,8 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
     if !sync {
         return Ok(());
     }
-    // Add the commit index to this batch; as a hint for the next start, it needs no sync of its own. It may
-    // point past the entries on disk, but never at a conflicting one, because callers wait for truncations.
+    // Store the commit index with this batch, as a hint for the next startup. It may be past the entries on
+    // disk, but never names a conflicting entry, because callers wait until a truncation is written.
     if let Some(committed) = shared.tail().committed {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }

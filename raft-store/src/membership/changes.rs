@@ -89,8 +89,8 @@ pub async fn change_if_leader(replica: &Replica, change: MemberChange) -> Result
     if metrics.committed_membership_config.log_id() != effective.log_id() {
         return Err(MemberError::Busy("the last membership change is not committed yet".into()));
     }
-    // Wait for apply to catch up: the used ids must include the current membership, and a new member must
-    // support the format level, which a recent entry may raise.
+    // Wait until the current membership is applied, so that the record of used member ids includes it. To add
+    // a member, wait for the whole log: a recent entry may raise the format level that it must support.
     let adds = match &change {
         MemberChange::Add { .. } => true,
         MemberChange::Move { id, .. } => effective.membership().get_node(id).is_none(),
@@ -298,11 +298,11 @@ pub async fn majority_remains(
         let follows = |voter: &u64| {
             let matched = now.replication.as_ref().and_then(|all| all.get(voter).copied().flatten());
             let matched = matched.map(|at| at.index);
-            // Check the acknowledged entries too: a voter whose disk hangs still responds to heartbeats.
+            // Check that the voter stored what it received: with a hung disk it still answers heartbeats.
             let received = links.get(voter).and_then(|link| link.pulse.last_log);
             let has_stored =
                 received.is_none_or(|end| end.term != now.current_term || matched >= Some(end.index));
-            // Exclude a voter that needs a snapshot while replicas' checksums differ, since none is sent.
+            // Exclude a voter that needs a snapshot, if differing checksums prevent sending it one.
             let can_catch_up = !replica.checksums.is_contested() || matched >= Some(purged);
             *voter == replica.id() || (has_stored && can_catch_up)
         };

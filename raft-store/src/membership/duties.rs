@@ -135,8 +135,9 @@ async fn do_duties(replica: &Replica) {
     }
 }
 
-/// Returns true once a learner has caught up. Returns false at once if there is no learner, so that appends
-/// do not wake this task, or if one has already caught up, so that a refused promotion causes no busy loop.
+/// Waits until a learner has caught up, and returns true. Returns false at once if there is no learner, so
+/// that appends do not wake this task. Also returns false if a learner has already caught up, so that a
+/// refused promotion causes no busy loop.
 async fn learner_catches_up(replica: &Replica) -> bool {
     let is_due = |now: &RaftMetrics<TypeConfig>| {
         matches!(next_of(now, &|id| replica.answers(now, id)), DutyStep::Promote(_))

@@ -68,7 +68,7 @@ impl Waiting {
         let dir = config.data_dir.clone();
         let log_dir = config.data_dir.join("log");
         let lock = lock_usable_dir(&dir)?;
-        // This fails for a replica that stopped for good over a wrong checksum, so it gets no new member id.
+        // Fail if this replica was stopped permanently for a wrong checksum, so that it cannot rejoin.
         Checksums::open(&dir)?;
         let path = log_dir.clone();
         let opening = run_blocking(move || {
@@ -226,7 +226,7 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
             tracing::info!(cluster = %held.cluster_id, member = held.member_id, "this process has a name");
             OpeningReply::Identified { identity, naming: Some(held) }
         }
-        // Refuse a loopback URL in the first step of forming or joining a cluster, before any change.
+        // Refuse to join if this process advertises a loopback URL. Nothing has been changed yet.
         Opening::Identify if is_from_another_machine && is_local_url(url) => {
             OpeningReply::Refused(Refusal::Other(format!(
                 "it advertises {url}, which other machines cannot reach: change its --listen or --advertise-url"

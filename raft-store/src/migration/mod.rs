@@ -16,12 +16,13 @@ use holdfast_tables::{ReadState, StateError, View, old_levels};
 /// Returns the format level if the cluster is formed and below [`FORMAT_LEVEL_MIN`].
 pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError> {
     let is_formed = view.cluster()?.is_some();
-    // Read the level after `is_formed`, or a cluster formed between the reads would seem to have an old one.
+    // Read the level last, or a cluster formed between the two reads would seem to have an old level.
     let level = view.format_level()?;
     Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
 }
 
-/// Returns the command that raises a too old format level. Retry it if a member joins before it is applied.
+/// Returns the command that raises the format level, if the level is too old to serve. The command has no
+/// effect if a member joins before it is applied, and must then be proposed again.
 pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateError> {
     if old_level(view)?.is_none() {
         return Ok(None);

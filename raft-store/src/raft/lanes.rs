@@ -25,8 +25,8 @@ pub enum Lane {
     Requests,
 }
 
-/// Each lane's limit on proposals that are in the log but not applied. The first, for drones, must hold one
-/// second's renewals of a million keys. The others together must take well under a second to apply.
+/// Each lane's limit on proposals that are in the log but not applied. The drones' lane (the first) must fit
+/// one second of renewals for a million keys. All other lanes, when full, must apply in well under a second.
 pub const WINDOWS_KIB: [u32; 5] = [1024, 64, 128, 256, 256];
 /// Lock renewals above this size (hundreds of locks) must not use the connection that drones' renewals use.
 const SMALL_ROUND_BYTES_MAX: usize = 8 * 1024;

@@ -33,7 +33,7 @@ pub fn is_gathering() -> bool {
     GATHERED.try_with(|_| ()).is_ok()
 }
 
-/// The proposers' end of the queue. The proposals of one message share a group.
+/// The proposers' end of the queue. Proposals that are sent together are committed together.
 pub struct ProposalQueue(mpsc::Sender<Vec<Queued>>);
 
 pub struct Groups(mpsc::Receiver<Vec<Queued>>);

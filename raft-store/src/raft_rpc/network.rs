@@ -156,7 +156,7 @@ impl Pipeline {
         let mut timeout = election.timing.lease();
         let mut next = tokio::time::timeout(timeout, self.replies.next()).await;
         if next.is_err() {
-            // Extend the timeout instead of reconnecting, which would repeat TCP's slow start and fail too.
+            // Wait longer for the reply. A new connection would repeat TCP's slow start, and time out too.
             let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
         }
@@ -283,7 +283,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
             Reply::Append(reply) => reply,
             other => return Err(network(format!("an append was answered with {other:?}"))),
         };
-        // Detect lost entries: a heartbeat's `prev_log_id` is one that this follower has acknowledged.
+        // A conflict means lost data if the follower had already acknowledged the entry `prev_log_id`.
         let prev = rpc.prev_log_id.map_or(0, |prev| prev.index);
         if matches!(reply, AppendReply::Conflict) && contacts.has_lost(self.target, term, prev) {
             return Err(unreachable(Problem::LostAcknowledged));

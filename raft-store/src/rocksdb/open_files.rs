@@ -40,8 +40,8 @@ pub fn reserve(limit: u64) -> u64 {
 
 pub(crate) fn bound(options: &mut rocksdb::Options) {
     options.set_max_open_files(i32::try_from(tables(limit())).unwrap_or(i32::MAX));
-    // Open table files on one thread instead of 16 per column family: with the number of open files limited,
-    // opening a database loads at most 16 of them.
+    // Open table files on one thread, not on RocksDB's default of 16 per column family. More would not help:
+    // with `max_open_files` set, RocksDB loads at most 16 files when it opens a database.
     options.set_max_file_opening_threads(1);
 }
 

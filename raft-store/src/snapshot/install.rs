@@ -17,7 +17,7 @@ pub fn install(
 }
 
 fn adopt(snapshots: &Snapshots, arrived: &SnapshotDir, meta: &SnapshotMeta) -> io::Result<Arc<SnapshotDir>> {
-    // Reuse this replica's own snapshot, which openraft installs at startup if the state is older.
+    // Skip the copy if this is the replica's own snapshot. openraft installs it at startup if the state lags.
     if let Some((held, dir)) = snapshots.current()
         && dir.path == arrived.path
     {

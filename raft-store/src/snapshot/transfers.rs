@@ -87,7 +87,7 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.transfers.lock();
-        // Drop only idle transfers. If an active one were dropped, it would be re-added with fresh limits.
+        // Forget only idle transfers. An active one would be added again, and restart its deferral limits.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

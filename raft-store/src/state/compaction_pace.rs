@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(4);
 const LEVEL_0_FILES_MAX: u64 = 7;
 /// The pending compaction bytes above which throttling stops. RocksDB slows writes at 64 GiB.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
-/// How long a backlog check keeps compactions throttled. Only writes renew it, so a write stall lifts it.
+/// How long throttling lasts after a write has checked the backlog. If writes stall, throttling thus ends.
 const BACKLOG_CHECK_TTL: Duration = Duration::from_secs(3);
 
 thread_local! {

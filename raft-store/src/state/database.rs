@@ -186,7 +186,7 @@ impl OpenDb {
         if let Some(membership) = &layer.membership {
             batch.put_cf(meta, KEY_MEMBERSHIP, encode(&WireStoredMembership::from(membership)));
         }
-        // Lower the cached start keys of scans. Holding `flushing` keeps these calls from overlapping.
+        // Lower each table's cached first key to cover this write. The `flushing` lock serializes this.
         let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
         // Sync the write; no client waits for it. Otherwise a power loss could drop the end of one WAL file
         // but keep the next, and RocksDB would not notice the hole.

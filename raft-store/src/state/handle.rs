@@ -399,7 +399,6 @@ impl<'a> DatedState<'a> {
         Self { state, index: Cell::new(0) }
     }
 
-    /// Returns the log index that the last scan reflects.
     pub fn index(&self) -> u64 {
         self.index.get()
     }

@@ -19,7 +19,6 @@ impl StateMemory {
         (Self::BYTES_MIN..=Self::BYTES_MAX).contains(&bytes).then_some(Self { bytes })
     }
 
-    /// Returns the size of RocksDB's block cache, which all tables share.
     pub(crate) fn block_cache_bytes(self) -> usize {
         usize::try_from(self.bytes).unwrap_or(usize::MAX) - self.write_buffers_bytes()
     }

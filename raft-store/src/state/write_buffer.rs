@@ -132,7 +132,6 @@ impl Default for Layer {
 }
 
 impl Layer {
-    /// Returns an empty layer for the entries that follow this one.
     fn next(&self) -> Self {
         let values = Vec::with_capacity(self.values.len() + self.values.len() / 4);
         Self { values, below: self.applied.map(|applied| applied.index), ..Self::default() }

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 const STUCK_TIMEOUTS: u64 = 4;
 /// A shorter write never makes a disk count as stuck, since a healthy disk occasionally takes this long.
 const STUCK_MS_MIN: u64 = 1_000;
-/// A stuck disk is healthy again once no write was stuck for this many times the stuck-write threshold. The
-/// factor exceeds one, so that a disk whose every sync is too slow does not appear healthy between two syncs.
+/// A stuck disk counts as healthy again after a period without a stuck write. That period is this multiple of
+/// the stuck threshold. It exceeds 1, so that an always slow disk does not appear healthy between two syncs.
 const RECOVERY_THRESHOLDS: u64 = 2;
 
 /// The disk problem for which a replica must not lead.

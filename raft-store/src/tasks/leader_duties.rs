@@ -30,7 +30,7 @@ const IN_A_ROW_MAX: usize = 64;
 /// After this many election timeouts without a leader, a replica stands for election even with an unhealthy
 /// disk. It may have the newest log, so that no other can win. It replicates that log and then steps down.
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
-/// The delay before retrying a request that produced no snapshot, for example while checksums differ.
+/// How long to wait before asking openraft for a snapshot again, if it built none (e.g. checksums differ).
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
 /// The timeout of each proposal. A command that is still due is proposed again at the next poll.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
@@ -108,7 +108,8 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         };
         return Ok(());
     }
-    // Propose nothing without a quorum: the next leader might commit the entries, hiding the outage's gap.
+    // Propose nothing without a quorum. The next leader might commit these entries, and their timestamps
+    // would fill the gap in the log by which an outage is detected.
     if !leads_with_quorum(&replica.metrics(), &replica.election) {
         return Ok(());
     }

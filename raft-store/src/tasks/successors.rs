@@ -74,7 +74,8 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     let leader = replica.leader.borrow().as_ref().map(|leader| leader.id);
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
-    // Tell restored copies to stop only while this cluster serves, or a stray member could stop a live copy.
+    // Tell restored copies to stop only while this cluster is serving. Otherwise a leftover member of a dead
+    // cluster could stop the copy that replaced it.
     others.set_outlasted(if served >= ORDER_YIELD_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
@@ -94,7 +95,7 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
 }
 
 /// Returns the command that decides whether a newly found restored copy replaces this cluster. Handles one
-/// copy at a time, since the ages that other copies have reported would be stale after the commit.
+/// copy per call: the command includes the copy's age, which would go stale while another command commits.
 fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
     let mut successors = replica.endpoint.other_clusters.successors().into_iter();
     let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
@@ -130,7 +131,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         *examined_term = Some(term);
     }
     let Some((quorum_age_ms, outage)) = replica.stamper.last_quorum(term) else { return Ok(()) };
-    // Stop unless a quorum responded recently: an outage may be under way, and is recorded only at its end.
+    // Decide nothing without a recent quorum: an ongoing outage is not recorded until it ends.
     if quorum_age_ms > replica.config.election_timeout_ms.saturating_mul(2) {
         return Ok(());
     }

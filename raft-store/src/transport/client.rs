@@ -30,7 +30,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// Most requests that are queued for writing on one connection.
 const WRITE_QUEUE_MAX: usize = 1024;
 
-/// When a request is abandoned, its connection is closed if it has been silent for this long.
+/// When a caller gives up on a request, the connection is closed if nothing has arrived on it for this long.
 const SILENCE_MS_MAX: u64 = 1_500;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

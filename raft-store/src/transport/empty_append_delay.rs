@@ -66,7 +66,6 @@ impl EmptyAppendDelay {
         requests.into_iter().flat_map(|request| self.offer(request)).collect()
     }
 
-    /// Takes the held request, so that it can be sent now.
     pub fn release(&mut self) -> Option<Request> {
         self.held.take().inspect(|held| self.note(held))
     }

@@ -208,7 +208,7 @@ impl Endpoint {
             ));
         }
         if !self.membership.leads() {
-            // Refuse on a follower, whose stale membership may list this disk under an id that was removed.
+            // Only the leader assigns ids: a stale follower may list this disk under a removed id.
             return Err(format!("{addr} has no name yet: its leader will name it"));
         }
         if self.membership.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {

@@ -31,7 +31,7 @@ where
     let end = endpoint.confirmations.log_of_voter(target, term);
     let has_acknowledged = |index: u64| endpoint.contacts.has_acknowledged(target, term, index);
     let prev: Option<LogId> = request.prev_log_id.filter(|prev| !has_acknowledged(prev.index));
-    // Predict a conflict past the follower's last known entry. If that is wrong, entries are only resent.
+    // Predict a conflict if the append starts past the follower's log. A wrong guess only resends entries.
     if let Some(end) = end.or(last_log.map(Into::into))
         && let Some(log_id) = prev.filter(|prev| *prev > end || prev.index > end.index)
         && !has_acknowledged(end.index + 1)

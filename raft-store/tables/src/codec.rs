@@ -44,7 +44,7 @@ pub const FORMAT_LEVEL_YIELDS: u32 = 7;
 /// From this level on, starting a key that has files is refused unless the request asks for files.
 pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
 /// From this level on, a key's files can be rolled back after its first start with a new template version,
-/// wherever they came from. A pending rollback is cleared only by restoring those files.
+/// even if they were imported or restored. A pending rollback is cleared only by restoring the earlier files.
 pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
 /// From this level on, access tokens can have the role `lock`.
 pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;

@@ -18,9 +18,9 @@ pub const CHECKSUMS_PER_LEVEL: u64 = 16;
 pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL as usize + 2;
 /// Most checksums in the record of a disagreement between replicas, which has one per member.
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
-/// How many outages are remembered. A cluster yields to a restored copy only if it was restored during one.
+/// How many outages are remembered. A restored copy replaces this cluster only if it was made during one.
 pub const OUTAGES_KEPT: usize = 16;
-/// How many restored copies of itself a cluster remembers having judged. More than it can have members.
+/// How many restored copies a cluster remembers its verdict on. This exceeds the limit on members.
 pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. At the limit, a leader accepts only an id adjacent to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;

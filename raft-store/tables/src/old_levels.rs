@@ -79,7 +79,7 @@ pub const FORMAT_LEVEL_CODE: u32 = 5;
 pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
 /// From this level on, a lock's holder can be told to stop, and can declare that it releases the lock itself.
 pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
-/// From this level on, restoring files may lock an always-running key, if the key is paused or has no files.
+/// From this level on, an always-running key can be locked to restore its files, if it is paused or has none.
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 /// From this level on, a cluster records its outages, and stops when a restored copy has replaced it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;

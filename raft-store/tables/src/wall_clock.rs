@@ -38,7 +38,8 @@ impl WallClockRecord {
         {
             offsets.remove(at);
         }
-        // Apply the offset from 1 ms after `now`, since the last entry before an outage may have time `now`.
+        // Start the new offset 1 ms after `now`. An entry from before an outage may also have time `now`, and
+        // must keep the old offset.
         offsets.push((ClusterTime::from_ms(now.cluster_ms().saturating_add(1)), offset_ms));
         true
     }
@@ -60,7 +61,7 @@ impl<R: ReadState> View<R> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // Assume an offset of 0 only if the cluster has been at a level that records offsets from the start.
+        // Without a record, assume an offset of 0 only if offsets were recorded since the cluster formed.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }
