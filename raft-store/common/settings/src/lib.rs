@@ -217,7 +217,8 @@ fn with_defaults(
         if long == "config" {
             return arg;
         }
-        // Take the flag's `env = …` variable away from clap, which would rank it above our variable and file.
+        // Read the flag's `env = …` variable here, as the last fallback. If clap read it, it would override
+        // the `HOLDFAST_` variable and the settings file.
         let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
         arg = arg.env(None::<&str>);
         if matches!(arg.get_action(), ArgAction::SetTrue) {

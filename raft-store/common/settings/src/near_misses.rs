@@ -18,7 +18,7 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        // Reject `HOLDFAST_CONFIG` if this program ignores it, or commands could reach the wrong cluster.
+        // Reject `HOLDFAST_CONFIG` unless this program reads it. Ignoring it could target the wrong cluster.
         let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
         let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))

@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, Error, InconsistentKeys};
 
-/// The advice for replacing a rejected certificate.
 const REISSUE: &str = "create one with `holdfast certs`, or with `openssl req -x509 -addext basicConstraints=CA:FALSE \
                        -addext subjectAltName=DNS:HOST,IP:ADDRESS` and give that file as the CA too";
 

@@ -83,7 +83,8 @@ impl PeerTls {
         sides.vet = Some(Box::new(move |old: &Sides, new: &Sides| {
             let names = shared_names.lock().clone();
             match new.verify(&names) {
-                // Reject the new files only if the old ones pass the same check: peers may trust other CAs.
+                // Reject the new certificate only if the old one verifies. If both fail, the check proves
+                // nothing: peers may trust other CAs than this controller does.
                 Err(error) if old.verify(&names).is_ok() => {
                     let why = explain(&error).unwrap_or_default();
                     Err(TlsError::unusable(&path, &format!("peers would refuse this controller: {why}")))
@@ -99,7 +100,7 @@ impl PeerTls {
         *self.own_names.lock() = names;
     }
 
-    /// Returns why the last reload rejected the new files, which a restart would read.
+    /// Returns why the last reload rejected the TLS files on disk. A restart would still load those files.
     pub fn refused_reload(&self) -> Option<String> {
         self.sides.refusal.read().clone()
     }

@@ -115,17 +115,16 @@ pub struct FilesCondition {
     /// The newest save format that the drone can read.
     #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
     pub format: SaveFormat,
-    /// Whether the drone is short of inotify watches, and so scans some large directories while their
-    /// backends are stopped.
+    /// Whether the drone lacks inotify watches. Saving a large directory then pauses its backend for a scan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_watches: bool,
     /// Why the drone cannot delete old saves from the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection_problem: Option<String>,
-    /// Roughly how many more bytes of keys' files fit on the drone's disk, if some saves may not fit.
+    /// Roughly how many more bytes of keys' files fit on the drone's disk. Absent if space is ample.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
-    /// Roughly how many more files fit on the drone's disk, if some saves may not fit.
+    /// Roughly how many more files fit on the drone's disk. Absent if inodes are ample.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_files: Option<u64>,
 }

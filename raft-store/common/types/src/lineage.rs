@@ -118,7 +118,8 @@ impl<'a> FilesSources<'a> {
     /// [`Self::shared_claims`]. `head` is the key's latest save according to the most recent backup run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
-        // Reject a save newer than `head`: a different restored cluster must have left it in the backup.
+        // If `taken` has all of the store's owners in the backup, reject a save newer than `head`. Such a
+        // save must have been left in the backup by a different restored cluster.
         let is_owners = taken.len() == self.backup.len();
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }

@@ -35,7 +35,7 @@ pub fn of_type(kind: Type) -> ObjectBuilder {
     ObjectBuilder::new().schema_type(kind)
 }
 
-/// Builds a string schema. It counts characters, not bytes, so it allows longer non-ASCII text than we do.
+/// Builds a string schema. Its limit counts characters, not bytes, so it is looser than the validation.
 pub fn matching(pattern: &str, bytes_max: usize) -> ObjectBuilder {
     of_type(Type::String).pattern(Some(pattern)).max_length(Some(bytes_max))
 }

@@ -47,8 +47,8 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> CommandRe
     }
 }
 
-/// Stops keeping a key running. Also deletes an alarm that would restart the key: one that has rung, or a
-/// finished one that rings again if its backend's writes are lost.
+/// Stops keeping a key running. Also deletes any alarm that would restart the key: an alarm that has rung, or
+/// a finished alarm that would ring again if its backend's writes were lost.
 pub(crate) fn unkeep_key(cx: &mut Context, key: KeyName) -> Result<Changed, StateError> {
     let was_unsaved = cancel_unsaved_alarm(cx, key, |_| true)?;
     if cx.view().stored_alarm(key)?.is_none_or(|alarm| alarm.rung_index.is_none()) {

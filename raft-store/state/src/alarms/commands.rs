@@ -19,13 +19,13 @@ pub enum AlarmCommand {
         drone_id: DroneId,
         backend_id: String,
         token: FencingToken,
-        /// The number of the backend's request. The command is ignored unless this exceeds the previous one.
+        /// The sequence number of the backend's request. A repeated or older number is ignored.
         sequence: u64,
         at_ms: Option<u64>,
     },
     /// Rings a bounded batch of the alarms that are due at `wall_ms`, and deletes those of deleted templates.
     Ring { wall_ms: u64 },
-    /// Records that the key's backend is reading the alarm set at log index `index`, and so may change it.
+    /// Records that the key's backend has read the alarm set at log index `index`, and may change that alarm.
     MarkRead { namespace: String, name: String, index: u64 },
     /// Forgets a finished alarm if its backend's writes are saved, or sets it again if they are lost.
     Settle {

@@ -25,7 +25,7 @@ pub struct AlarmRecord {
     /// The log index at which the alarm was set, or `None` once a backend has set or read it. A backend that
     /// started before that index (its fencing token is smaller) cannot change the alarm.
     pub unread_since: Option<u64>,
-    /// Whether a backend tried to change this alarm without reading it. If so, it may be stopped as idle.
+    /// A backend tried to change this alarm without reading it. The alarm then does not keep it running.
     pub is_passed_over: bool,
     /// The alarms queued to replace this one when it ends, earliest first.
     pub later: Vec<LaterAlarm>,
@@ -110,7 +110,6 @@ impl AlarmRecord {
 /// `unsaved_alarms/{namespace}\0{name}`: a finished alarm, remembered until its backend's writes are saved.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UnsavedAlarm {
-    /// The name of the ended alarm's template.
     pub template: String,
     pub template_id: u64,
     pub tag: String,

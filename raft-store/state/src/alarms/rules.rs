@@ -234,7 +234,8 @@ pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<()
     if !ended.was_started_by_alarm() || !has_finished {
         return Ok(());
     }
-    // If the backend has already moved or deleted the alarm that started it, track that alarm until a save.
+    // If the backend has already moved or deleted the alarm that started it, use that alarm's time. The alarm
+    // is remembered until the backend's writes are saved, and rings again if they are lost.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(ended.key.as_name())?
         && alarm.rung_index.is_some_and(|index| index < ended.token.index())

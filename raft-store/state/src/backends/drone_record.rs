@@ -34,9 +34,9 @@ pub struct DroneRecord {
     pub drain_deadline_ms: Option<u64>,
     /// This incarnation is shutting down and takes no new backends. The next incarnation clears the flag.
     pub stopping: bool,
-    /// The time under which the index `drones_heard` lists this drone. Registration sets it, heartbeats
-    /// update it once it lags by [`crate::backends::HEARD_REINDEX_MS`], and so does a sweep that finds the
-    /// drone silent.
+    /// The time under which the index `drones_heard` lists this drone. Updated at registration, by a
+    /// heartbeat once it lags by [`crate::backends::HEARD_REINDEX_MS`], and by a sweep that finds the drone
+    /// silent.
     pub heard_indexed_at_ms: Option<u64>,
     /// The drone's latest session supports keys with their own ttl.
     pub own_leases: bool,

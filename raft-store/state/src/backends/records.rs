@@ -35,9 +35,9 @@ pub enum Presence {
     /// A Plane drone did not acknowledge the spawn, which is not resent. Connects wait until the key is free,
     /// unless the drone reports that the backend is alive after all.
     Doubtful,
-    /// Either the drone did not list the backend and the spawn is not resent, or the backend has ended but a
-    /// Plane drone may start it again. The key is not renewed, and connects wait until it is free. If the
-    /// drone reports the backend alive, the drone is ordered to kill it.
+    /// The backend is given up: its key is not renewed, connects wait until the key is free, and the backend
+    /// is killed if its drone reports it alive. Either the drone did not list it and the spawn is not resent,
+    /// or it has ended but a Plane drone may start it again.
     Leaving,
 }
 

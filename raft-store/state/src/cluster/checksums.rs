@@ -122,8 +122,8 @@ fn judge(
     }
 }
 
-/// Ranks disputed log indexes, to show the operator the highest. A split ranks above an undecided index. Next
-/// come indexes with more trailing zero bits, whose checksums are retained longer.
+/// Ranks the log indexes whose checksums differ; the operator is shown the highest. `Split` ranks above
+/// `Undecided`. Ties go to the index with more trailing zero bits, whose checksum is retained longer.
 fn weight(contested: &Verdict) -> (bool, u32, u64) {
     match contested {
         Verdict::Split { index, .. } => (true, index.trailing_zeros(), *index),

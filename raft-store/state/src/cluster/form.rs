@@ -30,7 +30,8 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> CommandResul
         max_ttl_ms: form.max_ttl_ms,
     };
     if let Some(mut restored) = cx.view().restored()? {
-        // Keep the backup's settings but not its id and secret, to tell old drones and tokens from new ones.
+        // Keep the backup's settings. The cluster id and token secret stay new, so that the original
+        // cluster's drones and tokens can be told from this cluster's.
         record.lease = restored.lease;
         record.max_ttl_ms = restored.max_ttl_ms;
         record.terminated_keep_ms = restored.terminated_keep_ms;

@@ -63,11 +63,11 @@ pub(crate) fn judge_trial(
     };
     // Any exit is a failure if the key is kept running. Other backends may exit when their work is done.
     let has_failed = backend.has_failed() || (backend.ended_by_itself() && is_kept(cx, &backend.key)?);
-    // A backend that reached its lifetime limit counts as a success. An interrupted one does not, since on a
-    // lost drone it may have died earlier.
+    // The trial passes if the backend ran until its lifetime limit. An interrupted backend does not count,
+    // since on a lost drone it may have died earlier.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
-    // A clean exit is no success if the template has kept keys, since their backends must keep running.
+    // A clean exit passes the trial only if none of the template's keys is meant to run permanently.
     let is_done = backend.exited_cleanly() && cx.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
     if !has_failed && backend.start_succeeded() && (is_done || has_outlived) {
         return close_trial(cx, name, VersionState::Released);
@@ -75,7 +75,8 @@ pub(crate) fn judge_trial(
     if has_failed && start.is_evidence && !cx.view().lacked_files(backend, drone)? {
         trial.strikes += strikes_for(cx, backend, drone);
     }
-    // Let no other key try the version: it may have corrupted this key's files, and restoring them can fail.
+    // Restrict the trial to this key. The failed version may have corrupted its files, and restoring them can
+    // fail, so no other key's files should be put at risk.
     if cx.format_level >= FORMAT_LEVEL_UNDO
         && has_failed
         && start.is_evidence

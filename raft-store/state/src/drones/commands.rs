@@ -80,7 +80,7 @@ pub struct RegisterDrone {
     pub session: String,
     /// Member id of the controller that serves the session.
     pub controller: u64,
-    /// Whether to take the drone's name even from a recently active process. Set if its session is dead.
+    /// Takes the name even from a recently active drone process. Set if that process's session is dead.
     pub take_over: bool,
     pub offer: Offer,
     pub version: String,

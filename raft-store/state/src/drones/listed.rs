@@ -50,7 +50,8 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
         drone.session.is_listed = true;
         if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
         {
-            // This full scan runs once per drone process, and controllers throttle drones' backend lists.
+            // Reading all of the drone's backends is affordable: it happens once per drone process, and
+            // controllers limit the rate of drones' backend lists.
             let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
             drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
         }

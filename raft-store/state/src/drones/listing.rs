@@ -27,7 +27,8 @@ pub struct Listing {
     drone_id: DroneId,
     session: String,
     data_id: Option<String>,
-    /// Whether the drone may reconnect without listing its backends. If so, kill orders must be stored.
+    /// Whether the drone may later reconnect without listing its backends. If so, orders to kill a backend
+    /// must be stored in the state, because no later list would reveal that backend.
     may_resume: bool,
     /// The drone's recorded backends that it has not listed so far, with their fencing tokens.
     absent: BTreeMap<String, FencingToken>,
@@ -78,7 +79,7 @@ impl Listing {
             let known = view.backend(&item.backend)?.filter(|backend| {
                 backend.drone.id == self.drone_id
                     && item.token.is_none_or(|token| token == backend.token.0)
-                    // A backend started on another disk does not run here, even if its files were copied.
+                    // Treat a backend from another data directory as unknown, even if its files were copied.
                     && backend.drone.data_id == self.data_id
             });
             let Some(backend) = known else {
@@ -99,7 +100,7 @@ impl Listing {
             if backend.termination_asked.is_some() && !must_end {
                 self.ending.push(item.backend.clone());
             }
-            // Count the spawn order as received only if the drone lists a state, which proves it was stored.
+            // A listed state proves that the drone has stored the spawn order, so count it as received.
             if item.state.is_some() && backend.state().status() == BackendStatus::Scheduled {
                 self.received.push(item.backend.clone());
             }

@@ -98,8 +98,8 @@ fn report_one(
     Ok((outcome, has_changed))
 }
 
-/// Replaces a backend's `lost` state if its drone reports late, as after an outage, that it ended the backend
-/// because the key was expiring. Neither state blames the program, so earlier decisions stay valid.
+/// Replaces a backend's `lost` state with its drone's late report that the key's expiry ended it, as after an
+/// outage. Neither state counts as a failure of the program, so decisions based on `lost` stay valid.
 fn correct_lost(
     cx: &mut Context,
     id: &str,

@@ -99,7 +99,6 @@ pub enum Refusal {
     /// A limit from one of the `limits` modules is reached.
     #[error("{0} has reached its limit")]
     Full(String),
-    /// The lease durations or the ttl are invalid.
     #[error("{0}")]
     Lease(String),
     /// This cluster was restored from a backup, and backends of the original cluster may still be running.
@@ -117,7 +116,6 @@ pub enum Refusal {
     /// [`crate::log::Command::AcceptChecksum`] names a checksum that is not part of a recorded mismatch.
     #[error("{0}")]
     Checksum(String),
-    /// The requested format level cannot be set.
     #[error("{0}")]
     FormatLevel(String),
     #[error("the cluster's format level does not support this yet: see \"holdfast cluster format-level\"")]
@@ -193,7 +191,6 @@ pub enum Refusal {
         "this join token is unknown; it may have expired or been revoked. Get another with \"holdfast join-tokens create\""
     )]
     JoinTokenUnknown,
-    /// The machine's join request is not allowed, for the given reason.
     #[error("{0}")]
     NotAdmitted(String),
     #[error("there is already a join token {0:?}; revoke it first, or choose another name")]

@@ -10,7 +10,6 @@ use holdfast_tables::StateError;
 use holdfast_types::DroneId;
 use holdfast_types::files::{FilesRecord, Verdict};
 
-/// The result of a rule that can refuse its command.
 pub type CommandResult<T> = Result<T, CommandError>;
 
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +55,6 @@ pub struct Accepted(pub bool);
 /// Whether the token or claim that the command names held the lock.
 pub struct WasHeld(pub bool);
 
-/// Whether this entry formed the cluster.
 pub struct Formed(pub bool);
 
 /// Nothing was done, because a renewal round's keys or a store's epoch changed after the proposer read them.

@@ -4,11 +4,9 @@ use holdfast_types::DroneId;
 /// A notification of a change that an entry made, for the sessions and requests that wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Wakeup {
-    /// The drone has a new pending action.
     Actions {
         drone_id: DroneId,
     },
-    /// The state of a backend changed.
     Backend {
         backend_id: String,
     },

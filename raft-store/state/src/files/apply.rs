@@ -20,7 +20,8 @@ pub(crate) fn apply_replicas(
 ) -> CommandResult<Outcome> {
     let mut record = cx.view().copies()?;
     match command {
-        // Reject a `Reserve` inside `Confirmed`: it has no save to confirm, and would bypass proposer checks.
+        // Reject a `Reserve` wrapped in `Confirmed`. It names no save for replicas to confirm, and the
+        // wrapper would let it bypass the checks that a proposer makes for a `Reserve`.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {

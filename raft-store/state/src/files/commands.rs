@@ -14,8 +14,8 @@ pub enum ReplicasCommand {
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// The Raft voter sets that the member saw after the format level was raised. They initialize a
-        /// replicas' record without voters, which is safe since any later change would have filled it in.
+        /// The Raft voter sets that the member saw after the format level was raised. Used only if the
+        /// replicas' record has no voters. They are then current, as a later change would have set them.
         voters: Vec<Vec<u64>>,
     },
     /// An operator lets this member's promotion or removal go ahead before the replicas have every save.

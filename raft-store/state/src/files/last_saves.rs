@@ -34,8 +34,8 @@ pub(super) fn keep_last_save(
         let obsolete = versions.last_saves.iter().position(is_obsolete);
         let kept = &mut versions.last_saves;
         if let Some(at) = obsolete.or((kept.len() >= LAST_SAVES_MAX).then_some(0)) {
-            // Unpin an obsolete save, or else the oldest, and remove its checkpoint. If a user has requested
-            // the same save since, the checkpoint has a later date and is kept.
+            // Unpin an obsolete save, or else the oldest, and remove its checkpoint. If a user has since
+            // asked to keep the same save, the checkpoint has a later `as_of_ms`, does not match, and stays.
             let dropped = kept.remove(at).save;
             saves.retain(|name, save| *save != dropped || !is_unnamed(name, save));
         }
@@ -61,7 +61,7 @@ pub(super) fn keep_undo_point(
             saves.entry(id.to_string()).or_insert(save);
         }
     } else if !last_saves(cx, key)?.contains(&id) {
-        // Unpin the save that was restored. A checkpoint that a user requested has a later date, and stays.
+        // Unpin the undo's save. A checkpoint of it that a user requested has a later `as_of_ms`, and stays.
         saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
     }
     Ok(())

@@ -106,8 +106,8 @@ pub struct Undo {
 }
 
 impl Undo {
-    /// Returns the fencing token for restoring the save: the failed backend's token plus 1. No holder has it:
-    /// tokens are log indexes, and the entry that opened the files precedes the next acquisition.
+    /// Returns the fencing token for restoring the save: the failed backend's token plus 1. No key holder has
+    /// that token: tokens are log indexes, and the entry that opened the files precedes the next acquisition.
     pub fn restoring_token(&self) -> u64 {
         self.generation.token.saturating_add(1)
     }

@@ -14,7 +14,8 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// A drone with another data directory took the name. Ignored for stores that this cluster already owns.
+    /// A drone with another data directory took the name. That ends the wait for the old drone's unsaved
+    /// files only in stores that this cluster has yet to take over.
     Replaced,
 }
 
@@ -79,7 +80,7 @@ pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departur
     let Some(data_id) = &drone.data_id else { return Ok(()) };
     let cluster_id = cx.cluster()?.cluster_id.clone();
     for (url, mut store) in cx.view().files_stores()? {
-        // Also give up on the drone for its store if this restored cluster has yet to take that store over.
+        // Also give up on the drone if it uses a store that this restored cluster has yet to take over.
         let is_to_be_taken =
             store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
         if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {

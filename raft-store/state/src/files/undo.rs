@@ -62,7 +62,8 @@ pub impl<R: ReadState> View<R> {
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
     }
 
-    /// Returns the backend that `undo` rolls back, if recorded, and its files record. `None` if obsolete.
+    /// Returns the backend that `undo` rolls back, if still recorded, and the key's files record. Returns
+    /// `None` if the undo is obsolete.
     fn undo_subject(
         &self,
         key: &KeyConfig,
@@ -76,8 +77,8 @@ pub impl<R: ReadState> View<R> {
                 let may_still_open = !backend.has_ended() && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
-            // The backend's record is gone. From format level 6 on, serving would have deleted the undo. So
-            // require a version history, which only keys that were opened at level 6 or later have.
+            // The backend's record is gone. From format level 6 on, an undo is deleted once its backend
+            // serves, so this one is still needed. A version history proves that the key ran at that level.
             None => {
                 has_opened
                     && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS

@@ -28,7 +28,7 @@ pub(super) fn update_versions(
         FilesChange::Open { continues, .. } => {
             let Some((id, backend)) = cx.view().last_backend(key)? else { return Ok(()) };
             let Some(from) = backend.template else { return Ok(()) };
-            // Allow no rollback if the backend continues from unsaved local files, which it would discard.
+            // Create no undo if the backend continues from unsaved local files: an undo would discard them.
             if !continues {
                 create_undo(cx, key, id, &from, before, record)?;
             }
@@ -40,8 +40,8 @@ pub(super) fn update_versions(
     }
 }
 
-/// Clears a key's version history of only failed starts when an operator or a backend without a template
-/// takes over the files. The files may then hold real data, so later starts must have the `files` option.
+/// Clears a key's version history if it has only failed starts, and an operator or a backend without a
+/// template changes the files. They may then hold real data, so later starts must have the `files` option.
 fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange) -> Result<(), StateError> {
     let view = cx.view();
     if cx.format_level < FORMAT_LEVEL_REQUIRED_FILES

@@ -66,8 +66,8 @@ pub struct Keep {
     pub last_backend: Option<String>,
 }
 
-/// When the leader starts a free kept key: at `at_ms`, or as soon as its template is newer than `version`. To
-/// make a key wait for the template's next version, `version` is set to the current version plus one.
+/// When the leader starts a free kept key: at `at_ms`, or as soon as its template is newer than `version`. If
+/// `version` is above the template's current version, the key waits for the next version instead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,

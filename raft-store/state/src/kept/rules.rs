@@ -191,14 +191,15 @@ pub(crate) fn schedule_restart(
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
-    // Record the back-off under the current version, or a key pinned to an older version would skip it.
+    // Raise `Due::version` to the current version. With the older version of a pinned key, the template would
+    // count as updated since the failure, which ends the back-off.
     let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token.index() > version_max {
         true => version_max,
         false => 0,
     };
     let freed = |rules: &mut KeyRules| {
         let Some(keep) = &mut rules.keep else { return };
-        // Do not back off after a backend that finished an alarm's work with the next alarm already due.
+        // Skip the back-off if the backend finished an alarm's work and the key's next alarm is already due.
         let ended = ended.filter(|ended| !(rules.is_by_alarm && ended.is_finished_job()));
         let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
         let failed = ended

@@ -2,7 +2,7 @@ use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The bytes of quota charged per row on top of its text, for the key and template that a host's row stores.
+/// The fixed quota charge per stored row, which covers the key and template names in a host name's row.
 const ROW_BYTES: usize = 256;
 
 impl OneVersion for KeySettings {}

@@ -28,7 +28,6 @@ pub struct Applied {
     /// The outcome is replayed from an earlier entry with the same idempotency key or lock request id.
     pub replayed: bool,
     pub wakeups: Vec<Wakeup>,
-    /// Cluster time after the entry.
     pub cluster_time_ms: u64,
     pub tally: Tally,
 }

@@ -12,7 +12,7 @@ use holdfast_types::{DroneId, KeyConfig};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acquire {
     pub key: KeyConfig,
-    /// The proposer generated the key's name for this request, so a retry would start another backend.
+    /// The key's name was generated for this request. A retry would get another name, and a second backend.
     pub is_generated: bool,
     /// The backend to start if the key is free. With `None`, the command only looks up the holder.
     pub spawn: Option<Spawn>,
@@ -41,7 +41,7 @@ pub struct Start {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Starter {
     Connect {
-        /// The key's name was generated for this request, so a retry would start another backend.
+        /// The key's name was generated for this request. A retry would get another name and backend.
         is_generated: bool,
     },
     /// The Raft leader, for a key that is kept running.

@@ -155,7 +155,7 @@ pub impl<R: ReadState> View<R> {
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
         let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
         need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
-        // Never refuse on a files record from a backup: only a drone can see if the store has newer saves.
+        // Do not refuse if the record is from a backup: only a drone can see if the store has newer saves.
         let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
@@ -172,7 +172,8 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // Exempt files that only failed starts used, so that a version without `files` can replace a broken one.
+    // A template need not ask for files that only its failed starts have used. This lets a version without
+    // the `files` option replace a broken version.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
@@ -187,7 +188,8 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
         Some(save_problem) if save_problem.kind == SaveProblemKind::Pending => {
             (format!("is still saving them: {}", save_problem.message), true)
         }
-        // Do not suggest `drones lost`: the drone is alive, so each of its other keys could run twice.
+        // Do not suggest `holdfast drones lost` here. The drone is alive, so declaring it lost could give
+        // each of its other keys a second backend.
         Some(save_problem) => {
             (format!("can neither start the key nor save them: {}; {restore}", save_problem.message), false)
         }
@@ -198,7 +200,7 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
 }
 
 /// Returns a refusal if a change of template version must wait until the key's files are saved or restored.
-/// If a version on trial is refused without `is_brief`, the proposer starts the current version.
+/// If the wait is not expected to be brief, the proposer starts the current version instead of one on trial.
 fn deploy_refusal(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -213,7 +215,7 @@ fn deploy_refusal(
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {
-        // Count a template as new if the key has no history with it, even if it was given the files.
+        // The template changes if it does not own the files, or owns them but has never run with them.
         Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
             record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
         }
@@ -230,8 +232,8 @@ fn deploy_refusal(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Outside a trial, wait for the final save only once the last backend has ended. This bounds the
-        // wait, which matters because no other version can start instead.
+        // Outside a trial, make the start wait for the final save only if the last backend has ended.
+        // Otherwise the wait would be unbounded, and no other version could start in the meantime.
         && last.as_ref().is_some_and(|last| last.has_ended())
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

@@ -66,7 +66,8 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Returns true if this drone has no known problem and, but for the download, ranks no worse than `home`.
+    /// Returns true if this drone has no known problem, and would rank no worse than `home`, the drone with
+    /// the key's files, if it had the files too.
     pub fn is_worth_a_move_from(self, home: Self) -> bool {
         let with_files = Self { is_away_from_files: false, ..self };
         !self.is_suspect() && with_files <= home

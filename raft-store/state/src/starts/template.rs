@@ -80,7 +80,8 @@ pub(crate) fn start_template(
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let acquired = acquire_for_backend(cx, &acquire, Some(from), cause);
-    // Make a kept key wait for the next version if this one may not use its files and none is on trial.
+    // If this version may not use the key's files and no other version is on trial, postpone an
+    // always-running key until the template's next version.
     if matches!(acquired, Err(CommandError::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles)))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()

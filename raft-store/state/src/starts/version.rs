@@ -78,7 +78,7 @@ pub impl<R: ReadState> View<R> {
 /// Returns true if the key's files have no complete save, and none is expected.
 fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -> Result<bool, StateError> {
     let Some(record) = view.files(key)? else { return Ok(false) };
-    // Return false for a files record from a backup, since a later version may have saved after the backup.
+    // A files record from a backup proves nothing: a later template version may have saved since the backup.
     if view.owned_files_store(&record.store)?.is_none_or(|store| !record.is_current(store.epoch)) {
         return Ok(false);
     }

@@ -44,7 +44,8 @@ pub impl<R: ReadState> View<R> {
         Ok(self.key_versions(key)?.filter(|versions| versions.template == template))
     }
 
-    /// Returns a template version's sort position. An automatic rollback's copy sorts as its original.
+    /// Returns the number by which a template version is ordered: its own or, for the copy that an automatic
+    /// rollback stored, that of the copied version.
     fn version_order(&self, name: &str, version: u64) -> Result<u64, StateError> {
         Ok(self.template_version(name, version)?.and_then(|stored| stored.stands_for).unwrap_or(version))
     }

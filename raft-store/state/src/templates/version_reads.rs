@@ -73,9 +73,9 @@ pub impl<R: ReadState> View<R> {
         else {
             return Ok(None);
         };
-        // Alternate a failing key between the version on trial, which may fix it, and the current version.
-        // This applies if the key was failing before the trial, so that its failures cannot end the trial, or
-        // if the operator chose no key for the trial.
+        // Make a failing key alternate between the version on trial, which may fix it, and the current one.
+        // This applies if the operator chose no key for the trial. It also applies if the key was failing
+        // before the trial, since its failures then cannot end the trial.
         let has_just_tried = self.last_backend(key)?.is_some_and(|(_, last)| {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))

@@ -36,8 +36,8 @@ impl TemplateVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Unproven {
     Untried,
-    /// A start has failed; the fields describe the first. The version counts as failed unless one of its
-    /// backends works before another version is released.
+    /// At least one start has failed, and the fields describe the first failure. The version counts as failed
+    /// unless one of its backends works before another version is released.
     Failing {
         backend_id: String,
         cause: String,

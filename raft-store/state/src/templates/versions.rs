@@ -64,7 +64,7 @@ fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), State
 }
 
 /// Deletes the `old` versions, but spares up to [`KEYS_VERSIONS_MAX`] that some key last ran successfully.
-/// Beyond that, deletes first the oldest that no key is pinned to, as their keys likely work with `current`.
+/// Over that limit, the oldest without pinned keys go first, since their keys likely work with `current`.
 fn delete_old_versions(
     cx: &mut Context,
     name: &str,

@@ -39,7 +39,8 @@ impl FilesChange {
             Self::Reopen { .. } => was_home || (is_from_earlier_epoch && sender.may_bring_files),
             Self::Damaged { .. } => sender.holds_key,
             Self::Replace { .. } => sender.has_job,
-            // After a restore, allow any kind of save: the last writer may commit one found in the store.
+            // After a restore from a backup, also allow a commit of any kind of save, because the key's last
+            // writer may commit a save that it found in the store.
             _ => self.is_always_permitted() || is_from_earlier_epoch,
         }
     }

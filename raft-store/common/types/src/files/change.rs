@@ -18,10 +18,10 @@ const UNKNOWN_DRONE: &str = "an unknown drone";
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
     /// Lets the backend with fencing `token` write the files. With `continues`, the drone reuses its own
-    /// working copy ([`super::WorkingCopyVerdict::Home`]). Otherwise its copy equals `head`. In that case, to
-    /// displace a drone with unsaved writes, the caller must have proved that it can write to the store. And
-    /// after a restore from a backup, it must read `head` only once the wait for drones' unsaved files is
-    /// over, since the previous writer may add a final save until then.
+    /// working copy ([`super::WorkingCopyVerdict::Home`]). Otherwise it starts from the save `head`, and:
+    /// - To displace a drone with unsaved writes, it must have proved that it can write to the store.
+    /// - After a restore from a backup, it must read `head` only once the wait for drones' unsaved files is
+    ///   over, since the previous writer may add a final save until then.
     Open { token: u64, head: Option<Save>, continues: bool },
     /// Commits a save whose objects are all uploaded. A final save ([`SaveKind::End`]) marks the files as
     /// fully saved. After a restore from a backup, the drone that the record names as writer also uses this
@@ -45,7 +45,7 @@ pub enum FilesChange {
     Rebooted { generation: Generation, head: Option<SaveId> },
     /// Marks the files as fully saved without a new save, since the drone's copy still equals the save
     /// `head`. The drone must first record that durably in its [`super::Note`], or a restored cluster would
-    /// treat the copy as unsaved. No save may have been tried since `head`: it would be the store's newest.
+    /// treat the copy as unsaved. Not allowed after a later save attempt, which may be in the store.
     Unchanged { generation: Generation, head: SaveId },
 }
 
@@ -60,11 +60,11 @@ pub enum Verdict {
     Wait,
     /// The token does not hold the key, or a later token has opened the record.
     Fenced,
-    /// The key's home drone has files that must not be given up, or the caller cannot read the saves' format.
+    /// The key's last drone has unsaved files that must be kept, or the caller cannot read the save format.
     Unavailable,
 }
 
-/// The key's current holder, when that holder is the one requesting the change.
+/// The backend or lock that holds the key and is requesting the change to its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holding {
     pub token: u64,
@@ -143,11 +143,11 @@ impl FilesRecord {
             return;
         }
         if self.abandoned.epoch == from_epoch {
-            // Move the lost-writes mark to the new epoch, so that responses awaiting those writes fail.
+            // Carry `abandoned` into the new epoch, so that responses that wait for lost writes still fail.
             self.abandoned.epoch = epoch;
         }
         if !self.has_save_problem(SaveProblemKind::Missing) {
-            // Reset the save problem, or the old store's failures could let another drone take the key.
+            // Reset the save problem: a failure to save to the old store is no reason to leave this drone.
             let message = message(&format!("the key has moved, and is saved once its drone uses {store}"));
             self.save_problem =
                 Some(SaveProblem { kind: SaveProblemKind::Pending, message, since_ms: now_ms, claim: None });
@@ -168,7 +168,7 @@ impl FilesRecord {
                 if !is_home || !save.outdates(self.generation) || Some(save.id) < self.head_id() {
                     return Verdict::Fenced;
                 }
-                // Do not advance the record's epoch: another drone may still upload newer files.
+                // Keep the record's old store epoch, which shows that other drones may upload newer files.
                 (self.head, self.is_open, self.needs_marker, self.save_problem) =
                     (Some(save), false, false, None);
                 self.raise_format(now);
@@ -202,7 +202,8 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // Never overwrite `Missing`, or a later download could pass for the drone's lost local files.
+                // Keep a `Missing` problem, which says that the drone lost its unsaved files. Without it, a
+                // copy that the drone downloads later could be mistaken for those files.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -273,7 +274,8 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // Accept a retry unless the drone has lost its files: only a later token can record that loss.
+            // Accept a repeated `Open`, unless the drone has since lost its copy of the files. That loss can
+            // be recorded only by an `Open` with a later fencing token.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -283,8 +285,8 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // Refuse to reuse local files that the drone has reported missing, perhaps after this request. If
-            // they have reappeared, they must be saved before the key starts.
+            // Refuse to continue from local files that the drone has reported missing, even if it sent this
+            // request first. If the files have reappeared, they must be saved before the key starts.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -306,7 +308,7 @@ impl FilesRecord {
         }
         if leaves_home && !self.may_resume(on_loss, now.home) {
             if now.home == HomeState::Present && self.save_problem.is_none() && is_current && !is_home {
-                // Wait: another drone reopened the files after this start was scheduled, and soon saves them.
+                // The previous drone reopened the files after this start was scheduled. Wait for its save.
                 return Verdict::Wait;
             }
             if !self.may_be_claimed(on_loss) {

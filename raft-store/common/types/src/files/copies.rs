@@ -93,7 +93,7 @@ impl Voters {
 pub struct RecordedVoters {
     pub epoch: u64,
     pub index: u64,
-    /// The directory of each voter that has one.
+    /// The Raft voter sets, with each voter given as its replica directory, or `None` if it has none.
     pub sets: Vec<Vec<Option<DirectoryId>>>,
     /// Whether this replica has ever caught up on all committed saves since the log registered it.
     pub was_complete: bool,

@@ -11,8 +11,8 @@ pub struct Note {
     pub boot_id: String,
     /// The save that the working copy equals or is based on. `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The last writer that may have changed the copy since the save `base`. Written only after the cluster
-    /// has granted that generation, so it is never a false claim, and before the backend starts.
+    /// The last writer that may have changed the copy since the save `base`. The drone records it after the
+    /// cluster has granted that generation, so that it is never false, and before the backend starts.
     pub opened: Option<Generation>,
     /// The file system was synced after the last write, so the working copy survives a power loss. Durably
     /// cleared before a backend starts, since one later write can make a file system lose synced data.
@@ -62,7 +62,8 @@ impl Note {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // Treat the copy as a cache only: the record is from a backup, so the key may have moved.
+                // The copy equals the last final save. Do not treat it as the key's live copy: the record is
+                // from a backup, so the key may have run on another drone since.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
@@ -105,9 +106,9 @@ impl Note {
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Returns true if a restored cluster resumed from a save older than this copy's `base`, which may then
-    /// exist nowhere else. `record` has only the last loss, which may predate the restore. In that case the
-    /// result errs towards keeping the working copy.
+    /// Returns true if a restored cluster resumed the key from a save older than this copy's `base`, so the
+    /// copy may be the only one with that data. `record` keeps only the key's last data loss. If that loss
+    /// predates the restore, this may wrongly return true, which only keeps the working copy.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

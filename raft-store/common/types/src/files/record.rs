@@ -23,7 +23,8 @@ pub struct FilesRecord {
     pub is_open: bool,
     /// The last writer whose writes may be lost. Later writers' changes are saved or still on their drone.
     pub abandoned: Generation,
-    /// A new save must be written before any start, so that a lost drone's late upload is never the newest.
+    /// The key has left a lost drone, and must write a new save before its backend starts. Otherwise a late
+    /// upload by the lost drone could become the newest save in the store.
     pub needs_marker: bool,
     /// A stored object of the last committed save is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
@@ -114,7 +115,6 @@ pub enum SaveProblemKind {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Loss {
     pub at_ms: u64,
-    /// The name of the drone that was lost.
     pub drone: String,
     /// The save that the key resumed from. `None` if nothing was ever saved.
     pub resumed_from: Option<Save>,
