@@ -81,7 +81,7 @@ pub(crate) struct Fetcher {
     fetching: Arc<FetchContext>,
     missing_on: MissingOn,
     needs_room: bool,
-    /// The key's state, set when fetching its newest save. A commit that waits for it stops the throttling.
+    /// The key's state, if this fetches its newest save. The fetch is not rate-limited while a commit waits.
     head_of: Option<Arc<KeyWork>>,
     /// The fetch permit, acquired at the first read, since most saves need no reads.
     permit: OnceCell<Option<OwnedSemaphorePermit>>,

@@ -76,7 +76,7 @@ pub async fn reserve_running(
     let (url, epoch) = store;
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     if record.is_none_or(|record| record.store != url) {
-        // Stop the key without pausing its starts: a pause needs a files record in this store.
+        // The key has no files in this store, and thus no record in which to block new starts. Just stop it.
         stop_for_caller(app, caller, key, None, hung_up).await?;
         return reserve(app, key, url, epoch).await;
     }

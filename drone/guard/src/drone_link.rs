@@ -147,7 +147,7 @@ impl Lines {
 
 /// Receives updates from drones.
 pub(super) struct Input {
-    /// Readable when stdin, the listener or the later drone's socket is.
+    /// Waits for input on stdin, on the listener, and on the socket of a restarted drone.
     epoll: Epoll,
     stdin: Lines,
     /// True once the first drone is gone, has sent an overlong line, or has been replaced.

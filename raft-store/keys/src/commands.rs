@@ -16,7 +16,7 @@ pub struct Lock {
 /// The acquisition that a `Command::Withdraw` cancels.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Withdrawal {
-    /// Cancels one attempt, because the controller that served it never responded with the token.
+    /// Frees a lock that one attempt of a request acquired, because its client never got the fencing token.
     Attempt {
         attempt: u64,
         /// The attempt's `Idempotency-Key`, whose stored response is deleted if this frees the lock.

@@ -27,8 +27,8 @@ pub struct RenewalPlan<Owner = DroneId> {
     /// A drone's id, or a [`LockClient`].
     owner: Owner,
     joins: bool,
-    /// The commands to propose. Those for renewal rounds come first, because renewing a key by name can add
-    /// it to a round, and a command that was planned for the unchanged round is then refused.
+    /// The commands to propose. Those that renew a whole group of keys (a round) come first: renewing a
+    /// single key can add it to a group, and a command for a group that has changed is refused.
     parts: Vec<Part>,
     outcomes: Vec<RenewOutcome>,
 }

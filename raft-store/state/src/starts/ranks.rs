@@ -39,7 +39,7 @@ pub struct FilesNeed {
     pub is_only_at_home: bool,
     /// The save format that the drone must support.
     pub format: SaveFormat,
-    /// In a restored cluster, the store may have saves that the log does not know of, in any format.
+    /// True if the store may have saves newer than the log records, of unknown format, as after a restore.
     pub may_have_newer_saves: bool,
     /// The disk space that downloading the files takes.
     pub size: Usage,

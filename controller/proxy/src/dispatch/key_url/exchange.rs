@@ -47,7 +47,7 @@ impl Exchange<'_> {
         }))
     }
 
-    /// Responds to a navigation with a token.
+    /// Responds to a browser's navigation to a URL that carries a token.
     async fn visit(&self) -> Result<Response<Bytes>, ProxyError> {
         let new = self.check(&self.access.token).await?;
         if new.allowed_origins.is_empty() && sender::is_for_foreign_frame(self.parts) {
