@@ -91,6 +91,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "tables",
             "test-s3",
             "test-support",
+            "types",
         ],
     ),
     ("holdfast-fake-controller", &["api"]),
