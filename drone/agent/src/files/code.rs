@@ -26,7 +26,7 @@ impl CodeVersion {
 #[derive(Debug)]
 pub enum CodeRetention {
     Usual,
-    /// Keep only the versions that were used within [`KEPT_MIN`].
+    /// Keep only the versions that were used within `KEPT_MIN`.
     DiskIsShort,
     /// Keep no version of this template, whose code was deleted from the store.
     Deleted(String),
