@@ -333,6 +333,15 @@ impl Disk {
         Ok(files)
     }
 
+    pub fn has_key_folders(&self) -> io::Result<bool> {
+        for entry in if_there(fs::read_dir(self.root.join(KEYS)))?.into_iter().flatten() {
+            if entry?.file_type()?.is_dir() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub fn key_folders(&self) -> io::Result<Vec<String>> {
         let mut paths = Vec::new();
         for entry in fs::read_dir(self.root.join(KEYS))? {

@@ -129,7 +129,7 @@ fn open_directory(
         root: disk.root.clone(),
         mount_point: disk.mount_point(),
         marker: read_marker(disk)?,
-        has_keys: if_there(disk.key_folders())?.is_some_and(|folders| !folders.is_empty()),
+        has_keys: disk.has_key_folders()?,
         has_consent: disk.root.join(CONSENT).exists(),
         last: last.and_then(|json| serde_json::from_slice(&json).ok()),
         ..logged
