@@ -18,6 +18,13 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 /// A backup's index is stored twice, since it cannot be repaired from the store that is backed up.
 const INDEX_COPIES: [u64; 2] = [1, 2];
 
+/// Lists the stored copies of the index, in ascending order. Ignores other objects, so none is deleted.
+async fn list_indexes(store: &Store) -> Result<Vec<(u64, u64)>> {
+    let mut names = store.numbered_objects(&Folder::Generations).await?;
+    names.retain(|(_, copy)| INDEX_COPIES.contains(copy));
+    Ok(names)
+}
+
 /// A snapshot of the target of `holdfast files backup`, taken when it was opened.
 #[derive(Debug)]
 pub struct Backup {
@@ -39,7 +46,7 @@ impl Backup {
             return Err(FilesError::Invalid(format!("{url} has no backup of files; check the URL{mount}")));
         }
         loop {
-            let stored = store.numbered_objects(&Folder::Generations).await?;
+            let stored = list_indexes(store).await?;
             let mut newest = None;
             let mut intact = 0;
             for &(serial, copy) in &stored {
@@ -49,7 +56,7 @@ impl Backup {
                     intact += 1;
                 }
             }
-            if intact < stored.len() && store.numbered_objects(&Folder::Generations).await? != stored {
+            if intact < stored.len() && list_indexes(store).await? != stored {
                 // A backup run has replaced the index meanwhile, so try again.
                 continue;
             }
@@ -193,7 +200,7 @@ impl Backup {
     /// Fails if another backup run has written an index. The backup lock does not exclude runs that reach the
     /// same target by another URL.
     pub(super) async fn check_unchanged(&self) -> Result<()> {
-        let listed = self.store.numbered_objects(&Folder::Generations).await?;
+        let listed = list_indexes(&self.store).await?;
         if listed.iter().all(|name| self.stored.contains(name)) {
             return Ok(());
         }
