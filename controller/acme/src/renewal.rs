@@ -12,7 +12,7 @@ const POLL_AFTER_INVALID_MS: u64 = 6 * HOUR_MS;
 /// The result of a request for renewal information (ARI).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RenewalAdvice {
-    /// The CA wants the renewal at `at_ms`, which is this certificate's point in the suggested window.
+    /// The CA suggests a renewal window. `at_ms` is the time picked in that window for this certificate.
     Renew {
         at_ms: u64,
         retry_after: Duration,

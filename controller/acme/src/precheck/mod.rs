@@ -41,8 +41,8 @@ pub struct Precheck {
     pub clusters: BTreeSet<String>,
     /// The addresses of the proxies' machines.
     pub proxies: BTreeSet<IpAddr>,
-    /// The number of proxies that have joined. If set, the precheck fails until every machine in DNS has
-    /// joined. Only the first order for the cluster's name sets it, so a dead machine blocks no renewal.
+    /// If set, the precheck fails until every machine in DNS has joined; the value counts the joined proxies.
+    /// It is set only for the first order of the cluster's name, so that a dead machine blocks no renewal.
     pub joined_during_setup: Option<usize>,
 }
 

@@ -67,7 +67,7 @@ impl OwnAddresses<'_> {
             false => probes.keys().copied().find(|address| !self.contains(address)),
         };
         match stale {
-            // Without a connected proxy, a stale DNS record looks the same as one that points at a CDN.
+            // Give no verdict if no proxy address is known: a stale DNS record then looks like a CDN's.
             Some(_) if self.of_proxies.is_empty() => DnsVerdict::Unknown,
             Some(address) if is_served => DnsVerdict::Wrong(format!(
                 "{name} also resolves to {address}, which is not a proxy of this cluster; remove that record"

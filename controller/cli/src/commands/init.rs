@@ -113,7 +113,7 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
         let earlier = AuthorityDir::read(&authority_dir).map_err(CliError::Failed)?;
         let domain = &earlier.settings.domain;
         problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
-        // This is a rerun of `init`. Its controller may already run, so the kind of store must not change.
+        // An earlier `init` may have started the controller, so a rerun must keep the kind of store.
         if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
             let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
             problems.push(repeat(&format!("--files-store {store}")));
@@ -288,8 +288,8 @@ async fn set_up(
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
         if args.files_backup.is_some() && !machine.has(MachineRole::Drone) {
-            // Claim the built-in store: backups need an owned store, and without a drone nothing else claims
-            // it. Accepting a loss is safe, because the store is new.
+            // Take ownership of the built-in store: backups require an owner, and only a drone would
+            // otherwise claim it. `accept_loss` is safe, because the store is new and has no saves to lose.
             let accept_loss = true;
             retry_until_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }

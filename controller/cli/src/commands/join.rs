@@ -118,7 +118,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     machine.write(&layout)?;
     let joined = match joiner.join(&request).await {
-        // The join token has just expired or been used up, so delete the machine record written above.
+        // The join token expired or was used up since the checks, so undo `machine.write` above.
         Err(error) if !is_resumed && is_final(&error) => {
             delete(&layout.path(RECORD))?;
             return Err(unchanged(error));
@@ -319,7 +319,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only warn of an unusable backup store: after admission, a failure would strand a new controller.
+    // Only warn if the backup store is unusable: failing now would leave an admitted controller half set up.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {

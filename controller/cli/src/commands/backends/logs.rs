@@ -181,7 +181,7 @@ async fn follow_key(
             }
             let output = reader.logs(&backend.id, tail, true).await;
             if output.is_ok() {
-                // If the stream breaks, the retry must not repeat lines that were already printed.
+                // Request no old lines when retrying a broken stream, since they were already printed.
                 tail = 0;
             }
             let problem = match print(output, out).await {

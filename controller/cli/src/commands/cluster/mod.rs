@@ -230,7 +230,7 @@ pub(crate) async fn wait_for_vote(
         let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
-            // The role "leader" does not say if the member votes yet. Repeating `set_member` does.
+            // A member listed as "leader" may not vote yet, so repeat `set_member`, whose result says so.
             Some("leader") => retry_if_changing(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };

@@ -33,7 +33,7 @@ struct Responses {
     views: Views,
     /// The URL at which the controller that described the cluster was reached.
     answering: Option<String>,
-    /// Whether no member has responded at its advertised URL, as through a port-forward or a load balancer.
+    /// Whether every member's advertised URL failed, as when this program goes through a port-forward.
     is_indirect: bool,
 }
 
@@ -111,7 +111,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
     let mut handover_obstacles =
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
-    // Members that this program cannot reach count too: a handover request goes to the leader's own URL.
+    // A member that this program cannot reach is an obstacle too: handover requests use the leader's own URL.
     handover_obstacles
         .extend(view.members.iter().filter_map(|it| unreported_problem(it, &findings, &views, &[])));
     let mut notes = Vec::new();
@@ -354,7 +354,7 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     format!("{ready} of {expected}{more} ready, {backends}{more} backends")
 }
 
-/// Names the running drones that do not isolate their backends; empty if none is running.
+/// Formats backend isolation: `on`, or `off on` and the drones that lack it. Empty if no drone is running.
 fn isolation(drones: &[DroneInfo]) -> String {
     let running = drones.iter().filter(|drone| sharing::is_running(drone)).cloned();
     let (isolating, others): (Vec<_>, Vec<_>) = running.partition(|drone| drone.isolates_backends);

@@ -40,7 +40,7 @@ fn welcome(plan: &Plan, children: &[Running]) -> Welcome {
     Welcome { controller_urls: plan.urls(), live_controllers }
 }
 
-/// Returns the victim's index among the children and, for a drone, its data directory.
+/// Returns the child index of the process to kill and, if that process is a drone, its data directory.
 fn find<'a>(victim: &Victim, plan: &'a Plan) -> Option<(usize, Option<&'a Path>)> {
     match victim {
         Victim::Controller { url } => Some((plan.controllers.iter().position(|it| it.url == *url)?, None)),

@@ -113,7 +113,7 @@ impl Failover<'_> {
         let (own, others): (Vec<_>, Vec<_>) = drones.into_iter().partition(|drone| drone.name == old.drone);
         let keys = self.held_keys().await?;
         let leases = keys.iter().filter(|key| key.drone == old.drone).map(lease_left_ms);
-        // A wiped drone cannot prove its backends are gone, so it rejoins only when their leases expire.
+        // A wiped drone cannot prove that its backends ended, so it may rejoin only once their leases expire.
         let barred_ms = if wipe { leases.max().unwrap_or_default() } else { 0 };
         let began = Instant::now();
         let victim = Victim::Drone { cluster: old.cluster.clone(), name: old.drone.clone(), wipe };

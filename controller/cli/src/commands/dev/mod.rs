@@ -57,7 +57,7 @@ const DRONE_STOP: StopTimeouts =
     StopTimeouts { first: Duration::from_secs(40), second: Duration::from_secs(10) };
 const CONTROLLER_STOP: StopTimeouts =
     StopTimeouts { first: Duration::from_secs(10), second: Duration::from_secs(2) };
-/// Signal that controllers receive if this process is killed. They lose no data by it.
+/// Signal that controllers receive if this process is killed. SIGKILL makes a controller lose no data.
 const CONTROLLER_ORPHANED: Signal = Signal::SIGKILL;
 /// Signal that the proxy receives if this process is killed. It has no state to lose.
 const PROXY_ORPHANED: Signal = Signal::SIGKILL;

@@ -16,7 +16,7 @@ pub(crate) fn serve() -> io::Result<ExitCode> {
     let port: u16 = variable("PORT")?.parse().map_err(io::Error::other)?;
     for stream in TcpListener::bind((variable("HOST")?, port))?.incoming() {
         let stream = stream?;
-        // Ignore errors here: the client reports a failed request.
+        // Ignore the result of `respond`: the doctor sees its request fail, and reports that.
         std::thread::spawn(move || respond(&stream));
     }
     Ok(ExitCode::SUCCESS)

@@ -45,7 +45,7 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
             None => {}
         }
     }
-    // Deleting a key needs an admin token. Failing that, kill the backend; the next run reuses the key.
+    // Delete the test key. If that fails (it needs an admin token), kill the backend; a rerun reuses the key.
     if client.delete_key(&name, NAMESPACE).await.is_err() {
         let _ = client.terminate(&backend.backend_id, TerminationKind::Hard).await;
     }

@@ -39,7 +39,7 @@ pub(super) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let target = open_external(&args.url);
-    // Report bad AWS_* variables as a failed backup. An invalid URL is only a usage error.
+    // If an S3 target cannot be opened, as with bad AWS_* variables, record a failed backup in the cluster.
     if let Err(error) = &target
         && args.url.starts_with("s3://")
     {
@@ -139,7 +139,7 @@ async fn back_up(
             duration(keep_ms)
         );
     }
-    // Scripts that were written for version 0.7 read `skipped`.
+    // `skipped` is always false. It is included because scripts written for version 0.7 read it.
     let json = json!({
         "source": source.store.url(), "target": url, "skipped": false, "keys": keys.len(),
         "copied_keys": changed.len(), "copied_bytes": bytes, "with_controllers": args.with_controllers,

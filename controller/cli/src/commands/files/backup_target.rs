@@ -63,7 +63,7 @@ pub(super) async fn check_claims(
         return Ok(());
     };
     let mut advice = "Name an unused prefix or directory".to_owned();
-    // If both stores share a past owner, the target's owner was restored from this cluster, maybe as a test.
+    // A shared past owner means that the target's owner is a restored copy of this cluster, maybe a test.
     if let Some(shared) = present.iter().rposition(|claim| claims.contains(claim)) {
         let later = present.iter().filter(|claim| claim.1 >= present[shared].1).filter(is_foreign);
         let objects =

@@ -44,8 +44,8 @@ impl BackupRestore {
         })?;
         let recorded = if_found(client.files(&of.name, &of.namespace).await)?;
         let stores = client.files_stores().await?;
-        // Restore into the store that the key last used, unless its files were deleted and no drone uses that
-        // store any more. Such a key is free to start in another store.
+        // Restore into the store in the key's record. Ignore that record if the key's files were deleted and
+        // no drone uses the store any more, since such a key may start in any store.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);
         let recorded = recorded.filter(|info| info.state != FilesState::Deleted || is_offered(&info.store));
         let to = match args.change.files_store.clone().or(recorded.map(|info| info.store)) {
@@ -67,7 +67,7 @@ impl BackupRestore {
         let archive = OwnedFd::from(reader).into();
         let origin = SaveOrigin { kind: SaveKind::Restore, as_of_ms: self.save.as_of_ms };
         let progress = Progress::default();
-        // A failed export leaves a truncated archive, which the import refuses.
+        // Run both ends of the pipe at once. If the export fails, the import rejects the truncated archive.
         let (exported, imported) = tokio::join!(
             self.from.export(self.save.id, writer, &progress),
             import::replace_files(client, &self.to, &request, archive, Some(origin), out)

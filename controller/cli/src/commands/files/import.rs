@@ -159,7 +159,7 @@ async fn upload(
     };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
-    // Measure progress by the read offset in the archive: the unpacked bytes could exceed its size.
+    // Show progress from a cloned handle's read offset: the unpacked bytes can exceed the archive's size.
     let twin = if total.is_some() { archive.try_clone().ok() } else { None };
     let done_bytes = || twin.as_ref().and_then(|mut it| it.stream_position().ok()).unwrap_or(progress.done());
     let import = files.import(archive, new, &progress);

@@ -12,7 +12,7 @@ fn bytes(info: &FilesInfo) -> u64 {
     info.head.map_or(0, |head| head.bytes)
 }
 
-/// Returns a table row with an added file count, since a disk can also run out of inodes.
+/// Returns the key's table row plus a FILES column, since a disk can run out of inodes as well as bytes.
 fn row_with_count(info: &FilesInfo) -> Vec<Cell> {
     let mut row = text::row(info);
     let at = row.iter().position(|cell| matches!(cell, Cell::Right("SIZE", _))).unwrap_or(row.len());

@@ -68,7 +68,7 @@ pub(crate) async fn run(
         FilesCommand::Copy(args) => checkpoints::copy(&client()?, args, out).await,
         FilesCommand::History { key: of, files_store } => {
             let (saves, info) = match files_store {
-                // The store records no save names or versions; only the cluster does.
+                // Pass no `FilesInfo`: checkpoint names and versions are in the cluster, not in the store.
                 Some(url) => (store::history(&store::open(&url, access)?, &of, out).await?, None),
                 None => history(&client()?, &of).await?,
             };
@@ -110,8 +110,8 @@ async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<Fil
     Ok((saves, if_found(client.files(&of.name, &of.namespace).await)?))
 }
 
-/// Reduces a `NoDroneAvailable` error to its message, since its usual advice suits only `holdfast connect`.
-/// The client also maps the API's `FilesUnavailable` to that error kind.
+/// Strips the advice from a `NoDroneAvailable` error, since that advice suits only `holdfast connect`. File
+/// commands get this error kind too, because the client maps the API's `FilesUnavailable` to it.
 pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal, _))

@@ -13,7 +13,7 @@ use std::time::Duration;
 const UPDATE: Duration = Duration::from_millis(100);
 
 impl From<FilesError> for CliError {
-    /// Sanitizes the message, which may quote the store's response or a file name from an archive.
+    /// Sanitizes the error's text for the terminal, since it may quote a store's response or a file name.
     fn from(error: FilesError) -> Self {
         Self::Failed(clean(&error.to_string()))
     }
@@ -51,7 +51,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
             largest => largest?.ok_or_else(|| no_save(store, of)),
         };
     };
-    // A mistyped save id and a lost save both read as damage, so the message must fit either case.
+    // Word the error for both a mistyped id and a lost save, since `read_save` reports both as damage.
     or_damage(files.read_save(id).await)?.map_err(|why| {
         let why = clean(&why);
         failed!("{url} has no readable save {id} of {of}: {why}; `holdfast files history` lists its saves")

@@ -18,7 +18,7 @@ pub(super) async fn warnings_for_add(client: &Client, wanted: &KeyHost) -> Resul
 /// Returns the existing entry for the host name, if it belongs to the same key.
 async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, ClientError> {
     let host = wanted.host.trim_end_matches('.').to_ascii_lowercase();
-    // Check the key first: listing a namespace's host names is slow, and most added names are new.
+    // Return early if the key lacks this host name, as is usual, to avoid the slow listing below.
     if let Some(known) = if_readable(known_key(client, &wanted.name, &wanted.namespace).await)?
         && known.is_none_or(|known| !known.hosts.contains(&host))
     {

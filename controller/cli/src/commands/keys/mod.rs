@@ -229,7 +229,7 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
 }
 
 async fn watch(client: &Client, mut what: KeyWatch, out: &Out) -> Result<(), CliError> {
-    // Pin the start position first, so that a stream that fails before its first event misses nothing.
+    // Fix the start position before watching, so that a retry before the first event skips no events.
     if what.from.is_none() {
         let any_key = KeyFilter { namespace: what.namespace.clone(), prefix: None, page_rows: Some(1) };
         what.from = client.list_keys_page(&any_key, None).await?.index.map(KeyPosition::end_of);

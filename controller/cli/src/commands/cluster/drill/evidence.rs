@@ -132,7 +132,7 @@ impl Evidence {
 
     /// Ends the measurement. A pause in writes counts even if no write follows it.
     pub(super) fn finish(&mut self, at_ms: u64, cut_short: Option<String>) {
-        // Only an aborted drill can end during a write pause: a complete one waits until writes have resumed.
+        // Flag a drill that was aborted during a write pause. A completed drill waits for writes to resume.
         self.ended_in_pause =
             cut_short.is_some() && at_ms.saturating_sub(self.last_write_ms) >= NOTABLE_PAUSE_MS;
         self.cut_short = cut_short;
@@ -151,7 +151,7 @@ impl Evidence {
 
     pub(super) fn acquired(&mut self, at_ms: u64, key: &str, token: u64, hard_at_ms: u64) {
         self.wrote(at_ms);
-        // Ignore a grant that arrives after its hard deadline: the key may validly have had newer holders.
+        // Ignore a grant received after its hard deadline: another contender may rightly hold the key now.
         if at_ms >= hard_at_ms {
             return;
         }
@@ -222,7 +222,7 @@ impl Evidence {
     }
 }
 
-/// Returns true if `view` has a round-trip time for member `id`, or has no round-trip times at all.
+/// Returns true if member `id` has a round-trip time in `view`. Without any such times, assumes it responds.
 pub(super) fn responds(view: &ClusterInfo, id: u64) -> bool {
     view.round_trips.is_empty() || view.round_trips.iter().any(|trip| trip.member == id)
 }

@@ -59,7 +59,7 @@ pub(super) struct HeldKeys {
     pub(super) is_partial: bool,
     /// The at-risk key with the shortest ttl.
     pub(super) at_risk: Option<KeyAtRisk>,
-    /// The longest pause in which a key of unknown ttl was held.
+    /// The longest write pause during which a key of unknown ttl was held, so its risk could not be judged.
     pub(super) unchecked_pause_ms: u64,
 }
 

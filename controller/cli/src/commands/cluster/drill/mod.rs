@@ -160,7 +160,7 @@ async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
 
 fn report(evidence: &Evidence, criteria: &Criteria, out: &Out) -> Result<(), CliError> {
     let report = judge(evidence, criteria);
-    // Hold back a printing error: on a closed pipe we would exit with 0, even though the drill failed.
+    // Return a print error only if the drill passed: a closed pipe exits with 0, which would hide a failure.
     let printed = out.result(&report, &report.text());
     let outcome = match report.verdict {
         Grade::Passed => return printed,

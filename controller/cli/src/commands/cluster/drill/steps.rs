@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 
 /// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
-/// After a failover, the drill waits for this many grants, as many renewals and as many refusals. Fewer prove
-/// nothing, because up to two responses of each kind may date from before the failover.
+/// How many grants, renewals and refusals (each) the drill awaits after a failover. Up to two responses of
+/// each kind may have been sent before the failover, so only the third shows that the new leader serves.
 const RESPONSES_MIN: u64 = 3;
 /// Attempts per leader handover, since a healthy member can miss one while it is briefly busy.
 const HANDOVER_ATTEMPTS: u32 = 3;
@@ -121,7 +121,7 @@ impl Steps<'_> {
         Ok(view.leader)
     }
 
-    /// Waits until it is safe to move the leader. A member may have failed since the drill began.
+    /// Waits until the cluster is healthy enough to move the leader, since a member may fail in mid-drill.
     async fn wait_until_whole(&self) -> Result<(), CliError> {
         let check = async || {
             let obstacles = status::poll(self.client, self.urls).await?.handover_obstacles;

@@ -1,4 +1,4 @@
-//! Judges the evidence. A check passes only if the drill has seen something that could have failed it.
+//! Grades a drill's observations. A check is inconclusive, not passed, if the drill never exercised it.
 
 use super::evidence::{Counts, Evidence, TimelineEvent, Violation, responds};
 use super::held_keys::KeyAtRisk;

@@ -23,7 +23,7 @@ pub(super) const DRILL_LOCK: &str = "drill";
 pub(super) const STEP: Duration = Duration::from_millis(50);
 const MEMBERS_POLL: Duration = Duration::from_millis(250);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(500);
-/// Retry limit, long enough for any outage, since an abandoned acquisition could leave its key held.
+/// How long a request is retried. It outlasts any outage, since giving up on an acquire could leak the lock.
 const RETRY_MS: u64 = 2 * 86_400_000;
 
 /// Timestamps observations, and prints the timeline as it grows.
@@ -136,7 +136,7 @@ impl<'a> Workload<'a> {
         }
         pause().await;
         self.recorder.record(|seen, now_ms| seen.holds_until(&held.name, held.token, now_ms));
-        // Finding the key already free is not a lapse, since this may be the retry of a successful release.
+        // Accept any successful release, even of a free key: an earlier attempt may have released the key.
         while let Err(error) = self.client.release_lock(held).await {
             self.failed("a write", &error).await;
         }
@@ -200,7 +200,7 @@ impl<'a> Workload<'a> {
             let next = self.recorder.evidence().held_keys.unread_after(last_token);
             let Some(tenure) = next else { continue };
             last_token = tenure.token;
-            // Ignore errors: the key is either free already, or keeps counting as having an unknown ttl.
+            // Ignore a failed lookup: either the key was freed, or it stays in `unread` with an unknown ttl.
             if let Ok(info) = self.client.get_key(&tenure.name, &tenure.namespace).await {
                 self.recorder.record(|seen, _| seen.held_keys.read(info));
             }

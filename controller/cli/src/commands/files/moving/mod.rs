@@ -72,8 +72,8 @@ pub(super) async fn run(
     }
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
-    // Choose the default source store. If only the target has keys or drones, an earlier move is being rerun,
-    // and its source is the other store that was claimed last.
+    // Choose the default source store. If no store but the target has keys or drones, this is a rerun of a
+    // move, so default to the other store with the highest ownership epoch.
     let others = || stores.iter().filter(|store| store.url != target.url());
     let last = others().max_by_key(|store| store.epoch).map(|store| store.url.clone());
     let named =
@@ -305,9 +305,9 @@ impl Mover<'_> {
         let files = key.files_in(&self.target);
         let complete = |save: Save| files.complete(save.id, None, verified(&self.source.store));
         let completed = self.source.with_latest(key, save, complete).await?;
-        // Copy every earlier save that still exists, since this command does not know `--files-keep`.
+        // Copy all earlier saves that exist: only the drones know the retention period (`--files-keep`).
         self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
-        // If the same save was copied, return `save` unchanged: it must match the cluster's record.
+        // Return the caller's `save` unless a later one was copied: it must equal the cluster's record.
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
     }
 
@@ -399,8 +399,8 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
-    // Copy the source store's list of past owners to the target, so that after a restore the target still
-    // accepts a backup of the source. Do this last, or an interruption would leave a past owner as the owner.
+    // Copy the source's past owners to the target, so that the target accepts a backup of the source after a
+    // restore. Claim the target first, or an interruption would leave a past owner as its current owner.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;
@@ -417,7 +417,7 @@ fn target_epoch(
     stores: &[FilesStoreInfo],
 ) -> Option<u64> {
     let record = stores.iter().find(|store| store.url == url);
-    // Whether cluster `id` is an ancestor of this one that moved all keys out of the target store.
+    // Whether cluster `id`, which this cluster descends from, moved all its keys out of the target store.
     let has_left = |id: &str, epoch: u64| {
         record.is_some_and(|store| store.keys == 0)
             && source_claims

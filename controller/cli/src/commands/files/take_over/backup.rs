@@ -1,4 +1,4 @@
-//! Fills the built-in store with the saves that only a backup has, so that a take-over finds them there.
+//! Before a take-over, copies the saves that the built-in store lacks from a backup into that store.
 
 use super::{branch, is_complete};
 use crate::commands::files::copying::{copy_claims, each_key};
@@ -33,8 +33,8 @@ pub(crate) struct FillReport {
     pub(crate) mixed: Option<String>,
 }
 
-/// Copies each key's last save, the named saves in `records`, and the ownership claims of the chosen cluster
-/// history from the backup to the built-in store. This cluster must not own that store yet.
+/// Copies each key's last save, the checkpoints in `records` and the owner records from `backup` to the
+/// built-in store, which this cluster must not own yet. `branch::choose` picks whose saves are copied.
 pub(crate) async fn fill(
     client: &Client,
     records: &[FilesInfo],
@@ -61,7 +61,7 @@ pub(crate) async fn fill(
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
-    // Copy only the chosen clusters' claims to own the store. If a diverged cluster's claim were copied, a
+    // Copy only the owner records of the clusters in `taken`. If a diverged cluster's record were copied, a
     // rerun would mistake that cluster for an ancestor of this one.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
@@ -101,7 +101,7 @@ fn mixed_text(filled: &[(&SourceKey, FilledKey)]) -> Option<String> {
     (!keys.is_empty()).then(|| format!("{heading}\n{}", table(rows)))
 }
 
-/// A backup, and the ownership claims of the clusters whose saves are taken from it.
+/// A backup to copy from. Only saves of the clusters whose ownership claims are in `taken` are copied.
 struct BackupBranch<'a> {
     store: &'a Store,
     index: &'a Backup,
@@ -137,7 +137,7 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
             Ok(_) => filled.copied = Some(save.id),
             Err(why) => _ = filled.damage.get_or_insert((save.id, why)),
         }
-        // Stop at a deletion, even a damaged one: copying an earlier save would undo it.
+        // Stop at a save that marks a deletion, even if damaged: an earlier save would bring the files back.
         is_deleted = save.kind == SaveKind::Delete;
         if is_deleted || filled.copied.is_some() {
             break;
@@ -147,12 +147,12 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
         return Ok(filled);
     }
     is_deleted |= matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })));
-    // Skip a deleted key's named saves. Keep those of template code: a restore can bring the template back.
+    // Skip a deleted key's checkpoints, unless it holds a template's code: a restore can revive the template.
     if is_deleted && !is_code_key(&of.namespace, &of.name) {
         return Ok(filled);
     }
     for &id in &of.named {
-        // Skip a damaged save. If no other source has it, its checkpoint is removed after the take-over.
+        // Skip a damaged save. If the built-in store lacks it too, `forget_lost` removes its checkpoint.
         let _ = or_damage(target.complete(id, None, verified(backup)).await)?;
     }
     Ok(filled)

@@ -7,7 +7,7 @@ use holdfast_api::files::FilesInfo;
 use holdfast_api::lineage::{FilesSources, KnownState, StoreClaim};
 use holdfast_files::{Backup, Store};
 
-/// Downloads the controllers' states from `backup`, if they are needed to choose whose saves to restore.
+/// Downloads the controller snapshots in `backup`, if they are needed to tell which cluster's saves to copy.
 pub(super) async fn states(
     sources: FilesSources<'_>,
     backup: &Store,
@@ -22,8 +22,8 @@ pub(super) async fn states(
     Ok(files.iter().filter_map(|file| Some(check(file.path()).ok()?.known_state())).collect())
 }
 
-/// Chooses whose saves to take from the backup, and returns those clusters' ownership claims. With `yes`,
-/// does not ask, and chooses the cluster from which the controllers' replicas and restored state come.
+/// Returns the ownership claims of the clusters whose saves to copy. If a diverged cluster also wrote to the
+/// backup, asks the operator which side to take; with `yes`, takes the side that this cluster descends from.
 pub(super) fn choose<'a>(
     sources: FilesSources<'a>,
     records: &[FilesInfo],

@@ -1,4 +1,4 @@
-//! Cleans up restored checkpoints whose saves the store has lost or garbage-collected since the backup.
+//! After a cluster restore, cleans up checkpoints whose saves the store has lost or garbage-collected.
 
 use super::is_complete;
 use crate::common::format::{clean, key};
@@ -20,7 +20,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
             report_lost_code(client, &record, &files, out).await?;
             continue;
         }
-        // Skip a key if the store has none of its saves: the store may just be unmounted, with nothing lost.
+        // Keep a key's checkpoints if the store has none of its saves: the store may only be unmounted.
         if record.head.is_some() && files.largest_id().await?.is_none() {
             continue;
         }

@@ -41,7 +41,7 @@ pub(super) async fn run(
     }
     let loss = if accept_loss { possible_loss(backup.as_ref()) } else { String::new() };
     let ask = || confirm(&format!("{RISK}{loss}"), "Take the store over?", "to take the store over", out);
-    // Without a terminal the confirmation fails, so fail now, before anything is copied.
+    // Without a terminal or `--yes`, `ask` always fails, so call it now, before anything is copied.
     if !yes && !std::io::stdin().is_terminal() {
         return ask();
     }
@@ -102,7 +102,7 @@ fn possible_loss(backup: Option<&Store>) -> String {
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
-        // The restored state lists no store, but may predate the first save. See if any controller has files.
+        // Check the controllers' disks for files: the restored snapshot may predate the first save.
         return client.files_status().await.is_ok_and(|it| it.controllers.iter().any(|copy| copy.bytes > 0));
     }
     let is_built_in = |store: &FilesStoreInfo| store.url == CLUSTER_STORE;
