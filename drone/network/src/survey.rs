@@ -20,7 +20,7 @@ pub fn layout(config: &NetworkConfig, kept: Option<Ipv4Net>, ignored_links: &str
         return Err(io::Error::other("the kernel cannot forward from --ip ::1 to a backend: use 127.0.0.1"));
     }
     let socket = Links::open()?;
-    // List links first: if one is deleted in between, the route list then has no route of an unknown link.
+    // List links before routes, so that a link deleted in between leaves no route to an unlisted link.
     let links = socket.list()?;
     let named = |prefix: &str| -> BTreeSet<u32> {
         links.iter().filter(|link| link.name.starts_with(prefix)).map(|link| link.index).collect()

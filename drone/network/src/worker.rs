@@ -11,7 +11,7 @@ use tracing::warn;
 
 /// Consecutive failures before a problem is reported. A single failure is often a race with another program.
 const FAILURES_BEFORE_PROBLEM: u32 = 3;
-/// A job that fails after this long has hung, and is reported at once.
+/// A failed run that took at least this long counts as a hang, and is reported without waiting for more.
 const HANG_MIN: Duration = Duration::from_secs(10);
 /// To bound its CPU use, a job pauses for this multiple of its last run time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 4;

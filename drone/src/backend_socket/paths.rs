@@ -59,7 +59,7 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let is_reached = match reach {
         Reach::Container => true,
         Reach::OwnUser => fits,
-        // The backend must be able to traverse the path. Its guard recreates the last three directories.
+        // The backend must be able to traverse the path. Skip `DIR/backends/ID`, which its guard recreates.
         Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
         Reach::OtherUser => false,
     };

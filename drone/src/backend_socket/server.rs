@@ -37,11 +37,10 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(1);
 /// Backoff for retries while the drone is out of a resource, such as file descriptors.
 pub(super) const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 5_000);
 
-/// Permits for extra connections, shared by all backends. Each is guaranteed [`SOCKET_CONNECTIONS_OWN`].
+/// A shared pool of permits for connections beyond each backend's guaranteed [`SOCKET_CONNECTIONS_OWN`].
 static SHARED_CONNECTIONS: Semaphore = Semaphore::const_new(SOCKET_CONNECTIONS_SHARED);
 /// Limits the connections that stay open after their response, waiting for the caller to close them.
 static LINGERING: Semaphore = Semaphore::const_new(128);
-/// Limits the threads that check callers.
 static CHECK_THREADS: Semaphore = Semaphore::const_new(32);
 
 struct Admission {

@@ -135,8 +135,8 @@ impl BackendsDir {
         })
     }
 
-    /// Renames the journal of a backend whose end needs no more reporting. Without fsync, at worst the end is
-    /// reported twice. Removes the termination request last, since it must outlast the journal.
+    /// Marks a backend as finished by renaming its journal. There is no fsync, so at worst the backend's end
+    /// is reported twice. Removes the termination request last, since it must outlast the journal.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));

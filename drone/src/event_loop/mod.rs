@@ -97,7 +97,6 @@ pub struct EventLoop {
     connecting: HashMap<String, AbortHandle>,
     /// Connections to inherited guards that have sent their greeting.
     links: HashMap<String, Link>,
-    /// The backends whose connections are polled.
     polled: BTreeMap<String, Arc<Polled>>,
     is_polling: bool,
     log_readers: LogReaders,

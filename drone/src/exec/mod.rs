@@ -139,7 +139,7 @@ impl Command {
         let until = Instant::now() + POLL_TIMEOUT;
         let mut output = timeout_at(until, self.output.lock()).await.map_err(|_| busy())?;
         let next = output.read(after, share_bytes, until).await?;
-        // Keep `output` locked while sending, so that retried queries do not each hold a copy of it.
+        // Hold the lock while sending, so that retried queries do not each queue a copy of the response.
         to.send(Ok(ExecReply::Output(next))).await;
         Ok(())
     }

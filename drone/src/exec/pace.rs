@@ -12,7 +12,7 @@ const GROWTH_MAX: usize = 8;
 /// The payload budget that all commands of a backend share, in each direction.
 const BACKEND_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 
-/// Returns the largest payload for each of a backend's commands.
+/// Returns one command's payload limit when `commands` exec commands share a backend's byte budget.
 pub(super) fn share_bytes(commands: usize) -> usize {
     (BACKEND_BYTES_MAX / commands.max(1)).min(PAYLOAD_BYTES_MAX)
 }

@@ -107,7 +107,7 @@ impl Checkouts {
         if expired(&mut self.used_at.lock()).is_empty() {
             return Ok(());
         }
-        // A backend created after this scan is safe too: its call of `find` marks its version as used.
+        // A backend that starts after this call keeps its code too, because `find` updates `used_at`.
         let needed = self.needed_by_backends()?;
         let mut used_at = self.used_at.lock();
         used_at.extend(needed.iter().map(|version| (version.clone(), Instant::now())));

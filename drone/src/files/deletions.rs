@@ -15,7 +15,7 @@ pub(super) async fn drop_deleted(keeper: &FilesKeeper, only: Option<&KeyConfig>)
         .retain(|(_, key, _)| only.is_none_or(|it| it.namespace == key.namespace && it.name == key.name));
     for (dir, key, written) in set_aside {
         let logged = match keeper.read(&key).await {
-            // Skip the copy, since the key's files have moved to another store.
+            // Leave this set-aside working copy alone, since the key's files have moved to another store.
             Err(Failure::Refused(_)) => continue,
             read => read?,
         };

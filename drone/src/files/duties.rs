@@ -260,7 +260,7 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
         let copies = Arc::clone(&keeper.copies);
         match blocking(move || Ok(sync(&copies, &File::open(&copies.root)?, &slots))).await {
             Ok(Ok(())) => {}
-            // Never sync again: the kernel may have dropped the data, and a retry would falsely succeed.
+            // Stop syncing: the kernel may have dropped the dirty pages, so a retry would falsely succeed.
             Ok(Err(e)) => {
                 return warn!("cannot sync the keys' files, so they will not be trusted after a reboot: {e}");
             }

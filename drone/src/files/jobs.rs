@@ -180,14 +180,14 @@ async fn history(
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
         .await?;
-    // Hide the saves from before a cluster restore that have missing objects. A backup may keep such a save's
-    // manifest only because later saves use data in it.
+    // Hide incomplete saves from before a cluster restore. A backup may lack some of a save's objects, yet
+    // keep its manifest because later saves use data in it.
     let is_inherited = |save: &mut Save| save.id != head && save.id.generation.epoch < logged.log.epoch;
     let inherited: Vec<Save> = saves.extract_if(.., is_inherited).collect();
     if !inherited.is_empty() {
         saves.extend(keeper.health.request(keeper.store_of(key).without_incomplete(&inherited)).await?);
     }
-    // Add the key's checkpoints, except those from before a deletion, which a restored cluster may list.
+    // Add the key's checkpoints. Skip any older than the files' deletion: a restored cluster may list them.
     let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
     saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));
     saves.sort_by_key(|save| Reverse(save.id));

@@ -195,7 +195,7 @@ impl FilesKeeper {
         Logged::of(reply, self.settings.store.url())
     }
 
-    /// Proposes a change to the key's record, and returns the resulting record with the verdict.
+    /// Proposes a change to the key's files record. Returns the record and whether the change was applied.
     pub(super) async fn propose(&self, key: &KeyConfig, epoch: u64, change: FilesChange) -> Result<Logged> {
         self.logged(self.link.ask(FilesQuery::Change { key: key.clone(), epoch, change }).await?)
     }

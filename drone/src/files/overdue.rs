@@ -27,7 +27,8 @@ pub(super) async fn reporting_overdue<T>(
         let _done = done.drop_guard_ref();
         work.await
     };
-    // Never cancel a report in flight: it could reach the Raft log after the save's commit, which clears it.
+    // Let an overdue report finish once it is sent. If cancelled, it could reach the Raft log after the
+    // commit that should clear it.
     let report = async {
         while timeout_at(due.into(), done.cancelled()).await.is_err() {
             slot.working_copy.lock().backlog.is_reported = true;

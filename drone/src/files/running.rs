@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::{sleep_until, timeout_at};
 
-/// Idle keys scan for changes at multiples of this period, to share wakeups, which cost more than a scan.
+/// Idle keys scan for file changes together, at multiples of this period: a wakeup costs more than a scan.
 const GRID_MS: u128 = 500;
 
 /// Rounds `due` down to a multiple of [`GRID_MS`].

@@ -31,7 +31,7 @@ use tracing::warn;
 const PREPARE_MAX: Duration = Duration::from_secs(3_600);
 const NO_STORE: &str = "this drone has no --files-store";
 
-/// A guard that keeps other tasks from saving or reusing the working copy of an inherited backend.
+/// While this exists, no other task may save or reuse the working copy of an earlier drone's backend.
 pub struct BackendWatch {
     keeper: Arc<FilesKeeper>,
     backend: String,

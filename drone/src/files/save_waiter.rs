@@ -48,8 +48,8 @@ impl SaveWaiter {
         }
     }
 
-    /// Returns the job's id if the job arrived in `session`. Ids restart at 1 in each session, so an old id
-    /// could complete another job, whose write this save lacks.
+    /// Returns the job's id if the job arrived in `session`. Ids restart at 1 in each session, so an id from
+    /// an earlier session could acknowledge an unrelated job whose write is not saved yet.
     pub(super) fn job_in(&self, session: &Arc<FilesSession>) -> Option<u64> {
         match self {
             Self::Job(job) if Arc::ptr_eq(&job.session, session) => job.id,

@@ -58,8 +58,8 @@ pub(super) async fn commit_small_save(
             other => replied = other.map(drop),
         }
     }
-    // Fall back to a separate upload. Do so even if the commit above got no reply and may have succeeded,
-    // because without a known upload the next save would reread every file.
+    // Fall back to a separate upload, even if the commit above got no reply and may have succeeded. Unless
+    // this upload is recorded in `backlog.uploaded`, the next save would reread every file.
     let store = keeper.store_of(&slot.key);
     let upload = store.put_save(ObjectName { save: save.id, part: 0 }, vec![manifest.into()]);
     Box::pin(reporting_overdue(keeper, slot, keeper.health.request(upload))).await?;

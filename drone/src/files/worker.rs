@@ -241,7 +241,7 @@ impl KeyWorker {
         if let (Err(failure), Some(head)) = (&result, head) {
             keeper.counters.download_failures.inc();
             if failure.is_damage() {
-                // An unmounted store also lacks every object, so check the store before reporting damage.
+                // An unmounted store looks like a damaged save, so check the store before reporting damage.
                 keeper.health.check_owner(tenant, Duration::ZERO).await?;
                 // Ignore failure: the next start reports the damage again.
                 let damaged = FilesChange::Damaged { head: head.id };

@@ -288,7 +288,7 @@ impl WorkingCopies {
         if !dirs.is_empty() {
             // Sync the renames first, or a power loss could bring back a half-deleted working copy.
             sync_dir(&self.place(COPIES)?)?;
-            // Do not call `place` here: it would create a missing directory, which could fail on a full disk.
+            // Skip a missing code directory. `place` would create it, which can fail on a full disk.
             if self.root.join(CODE).exists() {
                 sync_dir(&self.root.join(CODE))?;
             }

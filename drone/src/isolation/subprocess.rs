@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output};
 
-/// Time limit of a program, enforced by `SIGALRM`.
+/// Time limit for a firewall command such as `nft`, enforced by `SIGALRM`.
 const RUN_SECONDS_MAX: u32 = 30;
 
 /// Runs `command` like [`Command::output`], except that a failed exec is reported as an abort of the child.
@@ -16,7 +16,7 @@ pub(super) fn run(command: &mut Command) -> io::Result<Output> {
     // SAFETY: the closure makes only system calls between fork and exec.
     unsafe {
         command.pre_exec(|| {
-            // Die with the drone, so that the program cannot overwrite a restarted drone's rules.
+            // Kill the child if the drone dies, so that it cannot overwrite a restarted drone's rules.
             prctl::set_pdeathsig(Signal::SIGKILL)?;
             libc::alarm(RUN_SECONDS_MAX);
             // Close the pipe on which `spawn` waits for the exec. A hung disk can delay the exec forever, and

@@ -220,7 +220,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     for (pid, backends) in namespaces {
         let net = net_of(pid);
         let mut counters = None;
-        // Use TCP counters to skip the scan only in a private namespace, since the host's always change.
+        // Let TCP counters replace a scan only in a private network namespace: the host's always change.
         if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
             counters = read

@@ -135,7 +135,7 @@ async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
         // Remember any 403, since it may be a login page and not a rejection of the host name.
         is_forbidden |= status == Some(403);
     }
-    // Report the rejection of the first host name, which is the one that the operator knows.
+    // Record the first host name's rejection as the probe's result, since the operator knows that name.
     if let Some(text) = first_refusal {
         prober.record(text, None);
     }

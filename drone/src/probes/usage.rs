@@ -26,8 +26,8 @@ const PROBES_MAX: usize = 64;
 pub enum Socket {
     /// The connection is open. The number identifies it from scan to scan.
     Open(u64),
-    /// The backend has nothing to send, and the client has closed its side or waits for the backend to read. The number changes
-    /// when the backend reads or writes.
+    /// A connection on which the backend has nothing to send, and the client has closed its side or waits for
+    /// the backend to read. The number identifies it, and changes when the backend reads or writes.
     Stalled(u64),
     /// The connection is being opened, or the backend has closed it and the client has not yet.
     Changing,
@@ -92,7 +92,8 @@ fn take(probes: &mut Vec<&Probe>, fits: impl Fn(&Probe) -> bool) -> bool {
 pub struct Usage {
     /// When the last scan of the kernel's TCP tables began.
     pub scanned_at: Option<Instant>,
-    /// When each socket of the last scan was first seen, or `None` for a stalled socket left by a probe.
+    /// The time at which each connection of the last scan was first seen, by connection id. `None` marks a
+    /// stalled connection that a probe left behind.
     first_seen: HashMap<u64, Option<Instant>>,
     seen: PortActivity,
     /// When to scan the TCP tables again even if the TCP counters show no change.

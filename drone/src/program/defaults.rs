@@ -32,7 +32,8 @@ pub fn apply(config: &mut Config, last: Option<&LastSettings>) -> Vec<&'static s
     fill_in(config, keeps_old, Uid::effective().is_root().then_some(user))
 }
 
-/// Implements [`apply`]. `default_user` is `None` unless the drone runs as root.
+/// Sets the defaults for [`apply`]. `keeps_old` selects those of release 0.7. `default_user` is `None` unless
+/// the drone runs as root.
 fn fill_in(config: &mut Config, keeps_old: bool, default_user: Option<&str>) -> Vec<&'static str> {
     let mut choices = Vec::new();
     if keeps_old && config.isolate_backends.is_none() {

@@ -281,7 +281,7 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
         Err(e) if config.runtime == RuntimeKind::Docker => {
             return Err(format!("--mount-base {}: {e}", given.display()));
         }
-        // With the process runtime, keep the error and go on, so that the drone starts without `--mount-base`.
+        // A process drone starts even if `--mount-base` is unusable. The error takes the storage id's place.
         Err(e) => (given.clone(), Err(e)),
     };
     if config.backend_user.is_some() && data_dir.starts_with(&base) {

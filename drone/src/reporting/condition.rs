@@ -56,7 +56,7 @@ impl Debounced {
 #[derive(Debug, Clone)]
 pub struct Checks {
     condition: watch::Sender<DroneCondition>,
-    /// The result of each check, by its failure message, such as "cannot write in --data-dir".
+    /// Each health check's result, keyed by its failure message, such as "cannot write in --data-dir".
     results: Arc<Mutex<BTreeMap<&'static str, Debounced>>>,
     asked: watch::Sender<()>,
 }

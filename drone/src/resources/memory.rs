@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 /// Memory is short once less than this percentage is available, and until twice as much is available again.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Stalls on memory indicate a shortage only while less than this percentage is available. With more
-/// available, the cause may be a single backend at its own memory limit.
+/// Memory pressure stalls count as a shortage only while less than this percentage of memory is available.
+/// With more available, the cause may be a single backend at its own memory limit.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
-/// The percentage of the last minute in which all tasks may stall on memory. Halved during a shortage.
+/// Memory pressure threshold: the percentage of the last minute in which all tasks stalled on memory. The
+/// threshold is halved during a shortage.
 const STALLED_PERCENT_MAX: f64 = 40.0;
 
 /// The memory that backends share: the machine's, within the limits of some cgroups.

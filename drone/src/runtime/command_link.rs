@@ -135,7 +135,7 @@ impl AsyncWrite for CommandInput {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(to) = self.to.take() {
-            // Ignore the error for a pipe, which closes once `EndInput` makes the guard drop its copy.
+            // `shutdown` fails on a pipe. A pipe closes when the guard drops its descriptor on `EndInput`.
             let _ = socket2::SockRef::from(&to).shutdown(Shutdown::Write);
             self.orders.send(&CommandOrder::EndInput);
         }

@@ -1,4 +1,4 @@
-//! Records and collects the [`Evidence`] about a backend, for a drone that finds its guard gone.
+//! Records and collects the [`Evidence`] from which a drone decides whether an unguarded backend has ended.
 
 use crate::disk::data_dir::{BackendsDir, file_id};
 use crate::disk::small_files;

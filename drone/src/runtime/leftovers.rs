@@ -139,7 +139,7 @@ impl ChildRegistry {
 
     /// Returns the children in `all` that dead guards have left behind.
     fn left(&self, all: &[Process]) -> io::Result<Vec<Process>> {
-        // A process that is not a subreaper inherits no leftovers.
+        // A dead guard's processes become the drone's children only if the drone is a subreaper.
         if !prctl::get_child_subreaper()? {
             return Ok(Vec::new());
         }
@@ -224,7 +224,7 @@ fn ending_signal(pid: i32) -> io::Result<Signal> {
     Ok(if processes::has_name(pid, WATCHDOG_NAME)? { Signal::SIGCONT } else { Signal::SIGKILL })
 }
 
-/// Repeats `look`, paced by a [`Hunt`], until it finds no more processes.
+/// Calls `look` until it returns false, meaning that no process is left. A [`Hunt`] sets the pauses.
 pub(super) async fn hunt_down(
     backend: &str,
     look: impl Fn() -> io::Result<bool> + Clone + Send + Sync + 'static,

@@ -40,7 +40,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
-/// The environment variable that gives a backend the directory of its template's code.
 const ENV_CODE_DIR: &str = "HOLDFAST_CODE_DIR";
 
 #[derive(Clone)]

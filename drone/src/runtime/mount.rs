@@ -140,7 +140,7 @@ fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs blocking `work` on the base's file system, with a timeout.
+/// Runs `work`, which blocks on the file system of `--mount-base`, on a separate thread with a timeout.
 async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let done = run_blocking(&THREADS, move || Ok(work()));
     let hangs = |_| io::Error::other(format!("no response within {WAIT_MAX:?}"));

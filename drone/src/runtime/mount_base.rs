@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// The name of the storage id's file in `--mount-base`. No path of a `mount` can begin with `@.`.
 const MARKER: &str = "@.holdfast-id";
 const ID_DIGITS: usize = 32;
-/// Interval between reads of a marker that another drone has created but not yet written.
+/// Interval between reads of the storage id's file while another drone has created but not yet written it.
 const REREAD_EVERY: Duration = Duration::from_millis(20);
 
 /// Returns the canonical base and its storage id within `wait`, even if the file system hangs. Fails if the
@@ -50,7 +50,7 @@ pub(crate) fn within<T: Send + 'static>(
     done.recv_timeout(wait).map_err(|_| io::Error::other(format!("no response within {wait:?}")))
 }
 
-/// Reads the marker, or creates it exclusively, so that drones that start together get the same id.
+/// Reads the storage id from `marker`. Creates that file exclusively, so that racing drones get the same id.
 fn id(marker: &Path, reread_until: Instant) -> io::Result<String> {
     let created = File::create_new(marker).and_then(|mut file| {
         let written = file.write_all(format!("{}\n", random_id()).as_bytes()).and_then(|()| file.sync_all());

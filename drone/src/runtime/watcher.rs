@@ -23,7 +23,7 @@ fn kill_timeout(kill_ms: u64) -> Duration {
     GUARD_TIMEOUT_MAX.min(Duration::from_millis(kill_ms) / 2)
 }
 
-/// The runtime's view of a guard's backend: processes or a container.
+/// Runtime-specific tracking of the processes or the container that one guard supervises.
 pub(super) trait Held {
     /// Handles a guard's report. May return an extra observation, which is forwarded before the report.
     fn reported(&mut self, report: &Report, guard: &ProcessHandle) -> Option<Observation>;

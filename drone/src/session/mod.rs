@@ -90,14 +90,14 @@ struct Opened {
     url: String,
     socket: Socket,
     handshake: ControllerHandshake,
-    /// The drone's condition, with the value that was sent in the handshake marked as seen.
+    /// Watches the drone's health. It signals only changes since the value that the handshake sent.
     condition: watch::Receiver<DroneCondition>,
 }
 
 /// A summary of the drone's backends for the session, published by the event loop after each step.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holdings {
-    /// The shortest time that any key has for renewing before its soft deadline. Timeouts are scaled to it.
+    /// The shortest time from any key's due renewal to its soft deadline. Session timeouts scale with it.
     pub renewal_room_ms: Option<u64>,
     /// The digest of the backends, sent in the next handshake so that the session can skip listing them.
     pub digest: Option<BackendsDigest>,
@@ -122,8 +122,8 @@ pub struct Session {
     pub(crate) addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
     /// Takes the controllers' requests for a test port.
     pub(crate) test_port: Option<mpsc::Sender<TestPortRequest>>,
-    /// Receives messages about files directly from the session. Each saved write needs a job and a reply, and
-    /// the event loop would add two thread switches and a step of the agent.
+    /// Handles messages about keys' files, bypassing the event loop. Each saved write needs a job and a
+    /// reply, and routing them through the loop would add two thread switches and a step of the agent.
     pub(crate) files: Option<Arc<FilesKeeper>>,
 }
 
@@ -239,7 +239,7 @@ impl Session {
             self.session += 1;
             self.renewal_wait.lock().new_session(self.clock.now_ms());
             let session = self.session;
-            // Keep only a weak sender, because the event loop ends a session by dropping its sender.
+            // Keep only a weak sender, so that the event loop can end the session by dropping the strong one.
             let replies = sender.downgrade();
             let connected = SessionEvent::Connected { session, handshake, sender, output: output_sender };
             if !self.tell(connected).await {
@@ -301,7 +301,7 @@ impl Session {
                 leader = self.watch_leader(&url) => (leader, true),
                 other = sleep(pause).then(|()| self.watch_renewals(&url)) => (other, false),
             };
-            // Leave a working session only if the route to the other controller also passes large packets.
+            // Unless renewals are overdue, switch only if the path to `other` passes large packets.
             let opening = self.open(&other, is_optional);
             tokio::pin!(opening);
             let error = tokio::select! {
@@ -311,7 +311,7 @@ impl Session {
                 },
                 end = &mut talk => return match end {
                     End::Stopping => Err((url, end)),
-                    // The old session may have ended because the new one registered, so finish opening that.
+                    // Opening the new session may be what ended the old one, so wait for the new session.
                     _ => opening.await.map_err(|error| (other.clone(), error.into())),
                 },
             };
@@ -321,7 +321,8 @@ impl Session {
         }
     }
 
-    /// Opens a session. The timeout fits the shortest lease, but doubles whenever it expires, for slow links.
+    /// Opens a session. The timeout derives from the shortest lease, and doubles each time it expires, so
+    /// that a slow link can still connect.
     async fn open(&self, url: &str, needs_large_packets: bool) -> Result<Opened, SocketError> {
         let ip = self.asks_ports_at.lock().map(|ip| format!("&ip={ip}")).unwrap_or_default();
         let socket = format!("drone-socket?pool={}{ip}", percent_encoded(&self.identity.pool));
@@ -395,7 +396,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // Stop asking for these ports. The event loop reserves them before any later spawn.
+                    // Stop requesting routed ports. The event loop reserves them before any later spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {

@@ -59,7 +59,6 @@ pub struct Reader<R> {
     trailer: Option<Trailer>,
 }
 
-/// Reads `length` bytes, or fewer if the source ends first.
 fn read_up_to(source: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
     // Cap the capacity, so that a corrupt length does not allocate more memory than the file can fill.
     let mut bytes = Vec::with_capacity(length.min(1 << 20));

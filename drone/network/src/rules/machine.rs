@@ -8,7 +8,7 @@ use crate::layout::{Layout, NAME_PREFIX, machine_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// The machine's state that the table depends on, besides the layout and the ports.
+/// The machine's addresses and links, from which the drone's nftables table is generated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MachineFacts {
     /// The drone's `--ip`, and the addresses with which adopted backends were started.
@@ -17,9 +17,9 @@ pub struct MachineFacts {
     pub foreign_ips: BTreeSet<IpAddr>,
     /// Pairs each DNS address that backends query with the real resolver to which their queries are sent.
     pub nameservers: Vec<(IpAddr, IpAddr)>,
-    /// The links on which IPv4 forwarding is on only for drones. Other forwarded traffic is dropped.
+    /// The links on which a drone enabled IPv4 forwarding. They forward only backends' traffic.
     pub restricted_links: Vec<String>,
-    /// Whether IPv6 forwarding is on only for drones. If so, other forwarded traffic is dropped.
+    /// Whether a drone enabled IPv6 forwarding. If so, only backends' IPv6 traffic is forwarded.
     pub restricts_ipv6: bool,
     /// The name and hardware address of each bridge.
     pub bridges: Vec<(String, [u8; 6])>,

@@ -41,7 +41,7 @@ const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
 const LOG_FILES_MAX: u64 = 2;
-/// Each container's log may use `--output-bytes-max` divided by this. A bridge holds this many containers.
+/// A container's log may use `--output-bytes-max` divided by this, the container limit of a network bridge.
 const LOG_SHARES: u64 = 1_024;
 const LOG_BYTES_MIN: u64 = 16 * 1024;
 /// Size of the engine's log buffer. When it is full, output is dropped instead of blocking the container.
@@ -78,7 +78,7 @@ async fn ask<T>(
     }
 }
 
-/// Returns the engine once containers may be started. Times out, or the start would hold its key forever.
+/// Waits until the engine can start containers. Times out, or a starting backend would hold its key forever.
 pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     let too_long = |_| CreateError::TooLong { what: "answer".to_owned(), within: ENGINE_MAX };
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
@@ -134,7 +134,6 @@ fn has_containerd_store(engine: &SystemInfo) -> bool {
         .any(|status| status.starts_with("io.containerd.snapshotter."))
 }
 
-/// Pulls the image if the pull policy requires it.
 pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(), CreateError> {
     let image = fields.image.as_str();
     if fields.pull_policy != PullPolicy::Always {

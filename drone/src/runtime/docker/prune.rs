@@ -29,7 +29,7 @@ struct OwnContainer {
     dir: Option<PathBuf>,
     /// The creation time, in Unix seconds.
     created: i64,
-    /// When the backend's end was acknowledged, from the mtime of its directory. `None` if that was removed.
+    /// When the backend's end was acknowledged: its directory's mtime, or `None` if the directory is gone.
     settled: Option<SystemTime>,
     state: State,
     /// A task of this drone supervises the container.
@@ -82,7 +82,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     if runtime.config.prune_after.is_some() {
         runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
     }
-    // Leave containers alone that were supervised just before or after the listing, until the next sweep.
+    // Skip, until the next sweep, any container that had a supervising task before or after `list_own`.
     let watched_after = runtime.watched();
     let mut seen = describe_all(runtime, list).await?;
     for container in &mut seen {

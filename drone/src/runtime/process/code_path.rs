@@ -5,7 +5,7 @@ use holdfast_api::http::ProcessExecutable;
 use std::path::{Path, PathBuf};
 use tracing::warn;
 
-/// Creates the mount point, for a drone whose backends have mount namespaces.
+/// Creates `CODE_DIR`, where backends with a mount namespace see their code. Returns `None` on failure.
 pub(crate) fn code_mount_point() -> Option<PathBuf> {
     let created = std::fs::create_dir_all(CODE_DIR).inspect_err(|e| {
         warn!("cannot create {CODE_DIR} ({e}): backends see their code at a path in the data directory");

@@ -45,7 +45,6 @@ use std::time::Duration;
 use tracing::warn;
 
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// The environment variable that gives a backend the directory of its `mount`.
 const ENV_MOUNT_DIR: &str = "HOLDFAST_MOUNT_DIR";
 /// Timeout for changing the owner of a key's files. The key's lease is renewed meanwhile.
 const HAND_OVER_MAX: Duration = Duration::from_secs(600);
@@ -75,7 +74,7 @@ pub struct ProcessRuntime {
     /// The data directory, if it is hidden so that each backend sees only its own working directory. A
     /// backend is then started only if the hiding works and it gets a PID namespace.
     pub hidden: Option<PathBuf>,
-    /// True if startup probes showed that backends can get a PID namespace and be kept out of `hidden`.
+    /// True if startup probes showed that backends can get a PID namespace and cannot see the data directory.
     pub contains: bool,
     /// Whether a backend with resource limits may get a cgroup that is a sibling of the drone's own.
     pub(crate) sibling_cgroups: bool,

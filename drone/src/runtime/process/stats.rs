@@ -72,7 +72,6 @@ impl Scan {
         Some(())
     }
 
-    /// Sums the usage of `root` and its descendants.
     fn of_tree(&self, root: i32) -> Used {
         let (mut sum, mut pending) = (Used::default(), vec![root]);
         while let Some(pid) = pending.pop() {
@@ -99,7 +98,8 @@ impl Meter {
         Self { began: Instant::now(), latest: Arc::default() }
     }
 
-    /// Waits for a multiple of `interval`. Returns the usage of `guard`'s process tree, and total CPU ticks.
+    /// Sleeps until the next multiple of `interval`, and then returns the resource usage of `guard`'s process
+    /// tree and the machine's total CPU ticks.
     async fn measure(&self, guard: i32, interval: Duration) -> Option<(Used, u64)> {
         sleep(interval - Duration::from_nanos_u128(self.began.elapsed().as_nanos() % interval.as_nanos()))
             .await;

@@ -70,7 +70,7 @@ pub fn read_adapted<P: CommandFactory + FromArgMatches>(
         _ => usage_error(&problem),
     };
     let described = command::<P>(config_variable);
-    // Get variable names from the process, since the `env` callback cannot list them. Keep those it finds.
+    // `env` cannot list variables, so list the process's own and keep those for which `env` has a value.
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let misspelt = near_misses(&described, config_variable, names.filter(|name| env(name).is_some()));
     if !misspelt.is_empty() {

@@ -26,7 +26,7 @@ pub(crate) fn near_misses(
     names.filter_map(problem).collect()
 }
 
-/// A variable that users wrongly expect to set `--namespace`. Ignoring it would target the wrong key.
+/// Users wrongly expect this variable to set `--namespace`. If ignored, a command would act on the wrong key.
 pub(crate) const GUESSED_NAMESPACE: &str = "HOLDFAST_NAMESPACE";
 
 /// Returns an error line if the subcommand would ignore `guessed`, the value of [`GUESSED_NAMESPACE`]. An

@@ -95,8 +95,8 @@ impl ServerTls {
     }
 }
 
-/// Two configurations that together honour the client's preferred key exchange. rustls would choose P-384
-/// whenever the client lists it, which costs a browser an extra round trip.
+/// Two configurations, with and without P-384, to honour the client's preferred key exchange. With only one,
+/// rustls would choose P-384 whenever the client lists it, which costs a browser an extra round trip.
 pub(crate) struct ServerConfigs {
     with_p384: Arc<ServerConfig>,
     without_p384: Arc<ServerConfig>,
@@ -128,7 +128,7 @@ impl ServerConfigs {
             &self.without_p384
         });
         if let Some(chosen) = chosen {
-            // Use the host's certificate. Sharing the session cache is safe: rustls resumes only per host.
+            // Serve the `chosen` certificate. The session cache can be shared: rustls resumes only per host.
             Arc::make_mut(&mut config).cert_resolver =
                 Arc::new(SingleCertAndKey::from(chosen.certified.clone()));
         }

@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 
 const MARK: u8 = 2;
 
-/// Encodes `added` unless it is the default. The caller encodes the existing field next.
+/// Encodes the `added` fields unless they are the default. The caller then encodes the original field.
 pub(crate) fn encode_added<A, E>(added: &A, encoder: &mut E) -> Result<(), EncodeError>
 where
     A: Encode + Default + PartialEq,
