@@ -60,7 +60,7 @@ fn with_positional_key(command: Command) -> Command {
     if !has_flag {
         return command;
     }
-    // `--key` was not typed, so this argument exists only to appear in the help.
+    // Add a `--key` flag only so that the help lists it. It matches nothing, since it was not typed.
     command.arg(
         Arg::new("key_flag")
             .long("key")

@@ -28,7 +28,7 @@ pub(crate) struct QueuedCall<R> {
     pub(crate) result: oneshot::Sender<R>,
 }
 
-/// A client's batch queues. A queue is dropped with its last call, so finding one shows a concurrent call.
+/// A client's batch queues. A queue lives only while calls use it, so a live one implies a concurrent call.
 #[derive(Debug)]
 pub(crate) struct BatchQueues<R>(Mutex<Vec<Weak<BatchQueue<R>>>>);
 
@@ -71,8 +71,8 @@ struct QueueState<R> {
 }
 
 impl<R> BatchQueue<R> {
-    /// Returns each sender task's share of the calls. Several batches in flight let the client and the
-    /// controller work in parallel. Every call holds an `Arc` of the queue, so the strong count counts them.
+    /// Returns each sender task's share of the calls, since several batches in flight let the client and the
+    /// controller work in parallel. Each call holds an `Arc` of the queue, so `strong_count` counts calls.
     fn calls_per_sender(self: &Arc<Self>) -> usize {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }
@@ -95,7 +95,7 @@ impl<R> BatchQueue<R> {
         self.state.lock().is_gathering = true;
     }
 
-    /// Dequeues the next batch, skipping cancelled calls. On `None`, the sender must exit.
+    /// Dequeues the next batch, skipping cancelled calls. On `None`, the calling sender task must exit.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Vec<QueuedCall<R>>> {
         let mut state = self.state.lock();
         state.is_gathering = false;

@@ -35,7 +35,7 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 pub(crate) fn is_rejection(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
-        // Count a gateway's error page, unless it is a timeout. Statuses 429 and 502-504 map to other errors.
+        // A gateway's error page is a rejection, except for a 408. (429 and 502-504 are not `BadResponse`.)
         ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
         _ => false,
     }
@@ -43,9 +43,9 @@ pub(crate) fn is_rejection(error: &ClientError) -> bool {
 
 /// A guard for a lock acquisition whose result the caller has not received. Dropping it frees the key.
 struct Unsettled {
-    /// The client that will free the key. Once the token is known, it uses only the granting cluster.
+    /// The client that will free the key. It is pinned to the granting cluster once `token` is known.
     client: Client,
-    /// The request that undoes the acquisition by its random id, or `None` if there is nothing to undo.
+    /// The request that cancels the acquisition, naming it by its random id. `None` if nothing needs undoing.
     claim: Option<WithdrawClaim>,
     /// The fencing token, once known. The key is then freed by a plain release instead of withdrawing
     /// `claim`, because the cluster must store a record of each withdrawal.

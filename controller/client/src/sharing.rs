@@ -97,7 +97,7 @@ impl Transport {
         EndedBatch { url, attempt, leader }
     }
 
-    /// Delivers each call's result, or drops its channel so that the caller sends it alone.
+    /// Delivers each batched call's result, or drops the call's channel so that its caller resends it alone.
     fn settle(&self, queue: &Queue, calls: Vec<QueuedCall<SharedAttempt>>, ended: EndedBatch) {
         let EndedBatch { url, attempt, leader } = ended;
         match attempt.status() {

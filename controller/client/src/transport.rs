@@ -81,7 +81,7 @@ pub(crate) struct Attempts {
 /// The cluster that a call is for.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Destination {
-    /// The client's cluster at the time of each attempt.
+    /// The cluster that the client is using when each attempt is sent, which a restore can change.
     #[default]
     Current,
     Pinned(ClusterRef),
@@ -655,7 +655,7 @@ impl Transport {
         (ended.unwrap_or_else(|_| Attempt::timed_out(limit)), leader)
     }
 
-    /// Lets later calls send the access token of the controller at `from` to the members that it has listed.
+    /// Allows the access token for the URL `from` to be sent to the members that its response `info` lists.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
         let urls: Vec<String> = info.members.iter().filter_map(|member| member.url.clone()).collect();
         self.members.list().follow(from, &urls);
@@ -721,7 +721,7 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
     let lost = matches!(status, 429 | 502..=504);
     let detail = || format!("status {status}: {:?}", excerpt(body));
     match serde_json::from_slice::<ApiError>(body) {
-        // Accept a retryable error even without the cluster id header, which a starting controller omits.
+        // Accept an API error with a retryable status even if it lacks the cluster id, as during startup.
         Ok(error) if !is_not_ours || lost => {
             Attempt::Refused(error, status, retry_after_s.map(|seconds| seconds.saturating_mul(1_000)))
         }

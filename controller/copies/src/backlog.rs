@@ -56,7 +56,7 @@ impl Backlog {
         let new = BacklogEntry { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
-            // A newer save replaces the key's lost one, so the replica's progress may pass the lost save.
+            // The lost save is superseded, so raise the key's `floor`, which holds back the progress.
             lacking.floor = floor;
         }
         lacking.index = lacking.index.max(index);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// The number of new saves after which a key counts as busy. It is then worth a garbage collection, which
 /// reads every kept save.
 pub(crate) const BUSY_SAVES: u64 = 500;
-/// How long a reader has to open a save that was just superseded, or to reopen one after our restart.
+/// Delays a busy key's collection, so readers can open a superseded save, or reopen one after our restart.
 pub(crate) const BUSY_DELAY: Duration = Duration::from_secs(60);
 const OPENED_FOR: Duration = Duration::from_secs(3_600);
 /// Maximum number of saves per key that are kept because a client has opened them. At about 32 objects each,

@@ -103,7 +103,7 @@ impl Collector {
         }
     }
 
-    /// Requeues a deleted key after a late upload, since no later save would trigger its collection.
+    /// Queues a key for garbage collection if its files are deleted: no later save would clean up the upload.
     pub fn note_late_upload(&self, key: &KeyConfig) {
         if let Ok(required) = self.required(key)
             && required.save.is_some_and(|save| save.kind == SaveKind::Delete)
@@ -137,7 +137,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // Schedule the key again if it is still busy, since no later save may come to do that.
+                // Reschedule the key if it is still saved often, since no further save may come to do so.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_complete(&key, head.id).await
                 {
@@ -270,7 +270,7 @@ impl Collector {
         let mut again_in_ms = None;
         if let Some(anchor) = anchor {
             again_in_ms = self.delete_garbage(key, anchor, &collecting.being_read, self.delay()).await?;
-            // Reset the count, so that only saves between two collections make a key count as busy.
+            // Reset `new_saves`, so that a key counts as busy only by its saves since this collection.
             if let Some(usage) = completer.own.state.lock().contents.usage_mut(&folder_of(key).path()) {
                 usage.new_saves = 0;
             }
@@ -295,7 +295,7 @@ impl Collector {
         Ok(())
     }
 
-    /// Deletes a key's garbage, `delay` after it expires. Returns the milliseconds until more can be deleted.
+    /// Deletes a key's objects that expired `delay` ago or more. Returns the milliseconds until more are due.
     async fn delete_garbage(
         &self,
         key: &KeyConfig,
@@ -313,7 +313,7 @@ impl Collector {
 
     /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // Queue a deleted key for garbage collection, since a cancelled upload skips this call.
+        // Queue a deleted key for garbage collection. Uploads do this when they end, unless cancelled.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;

@@ -31,7 +31,7 @@ pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
     pub raft: Arc<dyn RaftNode>,
     pub fetching: Arc<FetchContext>,
-    /// This replica as a [`Store`] for clients' uploads. The next two fields are for the other [`Purpose`]s.
+    /// This replica as a [`Store`] for clients' uploads. `catching_up` and `summaries` serve other purposes.
     pub store: Store,
     catching_up: Store,
     summaries: Store,
@@ -183,7 +183,7 @@ impl Completer {
             if let Some(completed) = state.summary(*save) {
                 return Ok(completed);
             }
-            // Writing a manifest syncs its folder, but a manifest found after a crash may still be unsynced.
+            // Decide whether the folder's sync can be skipped: a manifest found after a crash needs it.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
         let completed = self.gather(key, &completing, given, others).await?;

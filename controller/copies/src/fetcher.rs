@@ -81,11 +81,11 @@ pub(crate) struct Fetcher {
     fetching: Arc<FetchContext>,
     missing_on: MissingOn,
     needs_room: bool,
-    /// The key's state, if this fetches its newest save. The fetch is not rate-limited while a commit waits.
+    /// The key's state if its newest save is being fetched, to skip throttling while a commit waits for it.
     head_of: Option<Arc<KeyWork>>,
-    /// The fetch permit, acquired at the first read, since most saves need no reads.
+    /// The permit that limits concurrent fetches. It is taken at the first read, as most saves need none.
     permit: OnceCell<Option<OwnedSemaphorePermit>>,
-    /// When the last read returned. The time since then went into writing that object.
+    /// When the last read returned, so that the next throttling pause also counts that object's write time.
     returned_at: Mutex<Option<Instant>>,
 }
 

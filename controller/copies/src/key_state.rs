@@ -25,8 +25,8 @@ const URGENT_AFTER: Duration = Duration::from_secs(1);
 const SAVES_MAX: usize = 1_024;
 /// How many recent save summaries are cached, so that catching up need not reread a key's newest save.
 const RECENT_MAX: usize = 3;
-/// Reading an object prolongs the protection from garbage collection of each opened save that may use it, but
-/// only for this long after the save was opened. The newest opened save has no such limit.
+/// How long after a client opens a save its protection from garbage collection can be extended by reads of
+/// objects that the save may use. The newest opened save has no such limit.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 /// How long an object's presence on the disk is cached. Only another process can remove it meanwhile, and a
 /// fresh check would not help, since that process could just as well remove it right after the check.
@@ -61,7 +61,7 @@ pub(crate) struct Completion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
     AlreadyWhole,
-    /// The commit request may wait for this replica. It must call [`KeyState::release_proposer`] when done.
+    /// The commit may wait for the save to be fetched, and must then call [`KeyState::release_proposer`].
     Admitted,
     TooMany,
 }
@@ -129,7 +129,7 @@ impl KeyState {
         self.proposers -= 1;
     }
 
-    /// Begins completing `save`. Returns `None` if the caller must wait.
+    /// Takes a permit to fetch the missing objects of `save`. Returns `None` if the caller must wait.
     pub fn begin_completion(&mut self, save: SaveId, role: SaveRole) -> Option<Completion> {
         if self.phase == Phase::Draining || (role == SaveRole::Head && self.is_completing_head) {
             return None;
@@ -162,7 +162,7 @@ impl KeyState {
         needed
     }
 
-    /// Caches `objects` as present since `since`, unless the cache was invalidated during `completion`.
+    /// Caches that `objects` were on disk at `since`, unless `forget` was called after `completion` began.
     pub fn note_found(&mut self, completion: Completion, objects: Vec<(ObjectName, u64)>, since: Instant) {
         if completion.resets == self.resets {
             self.found

@@ -50,7 +50,7 @@ pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option
 async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
     let member = raft.id();
     let recorded = raft.view().copies()?.voters.directories.get(&member).copied();
-    // Propose only once the local Raft state has the cluster's record: the command must list the voters.
+    // Wait with the proposal until the cluster's initialization is applied: it must list the voters.
     if recorded != directory && raft.view().cluster()?.is_some() {
         let command = ReplicasCommand::Directory { member, directory, voters: raft.voters()? };
         raft.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
@@ -88,7 +88,7 @@ struct Maintenance<'a> {
     completer: &'a Completer,
     cluster_id: String,
     directory: DirectoryId,
-    /// The epoch in which this cluster owns the store, and the log index at which the replica has caught up.
+    /// This cluster's ownership epoch, and the log index that the replica must reach to count as caught up.
     owned: Option<(u64, u64)>,
     lock: File,
 }
@@ -361,7 +361,7 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
         }
     }
     let Some(new) = new else { return Ok(written) };
-    // Keep the old marker if the write fails: the disk still serves reads, and the failure is reported.
+    // If the write fails, keep the old marker: the disk still serves reads, and `write_file` records errors.
     Ok(if own.write_file(COPY_MARKER, new.text().as_bytes()).is_ok() { new } else { written })
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct DirectoryFacts {
     pub has_consent: bool,
     pub last: Option<LastOpened>,
     pub owns_store: bool,
-    /// This member's directory according to the log, if the cluster owns the store and has saves in it.
+    /// The directory id that the Raft log has for this member, if the cluster owns the store and has saves.
     pub in_use: Option<DirectoryId>,
     pub is_only_voter: bool,
 }
@@ -69,7 +69,7 @@ impl DirectoryFacts {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
 
-    /// Returns true if this member has had a directory before, which may therefore have confirmed saves.
+    /// Returns true if this member had a replica directory earlier, and so may have confirmed saves from it.
     fn has_had_replica(&self) -> bool {
         self.owns_store && (self.in_use.is_some() || self.last.is_some())
     }
@@ -87,7 +87,7 @@ impl DirectoryFacts {
             marker.is_unannounced &= found.cluster_id == new.cluster_id;
             let is_copied = found.inode != 0 && found.inode != new.inode;
             if self.has_log_of(found, &new) && (replaces || is_copied) {
-                // Give the directory a new id, so that the original, which may still exist, is told apart.
+                // Assign a new id, to distinguish this directory from its original, which may still exist.
                 marker.id = new.id;
                 replaces = true;
                 marker.start_over();

@@ -66,7 +66,7 @@ impl Drop for DeletionGuard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObjectSource {
     Client,
-    /// An object from another replica. It may use all free space, and is hard-linked if its content exists.
+    /// An object from another replica. It may use all free space, and is hard-linked to any identical object.
     OtherReplica,
 }
 
@@ -98,7 +98,7 @@ pub(crate) struct DirectoryState {
     pub stuck_because: Option<String>,
     pub has_checksums: bool,
     pub closed_because: Option<String>,
-    /// The size measured at the last attempt to open an unmarked directory, which opens once that is stable.
+    /// The last measured size of a directory without a marker file. It opens only once its size is stable.
     pub unmarked_bytes: u64,
     /// The number of keys' folders at the last check.
     pub key_folders: u64,

@@ -26,7 +26,7 @@ pub trait RaftNode: ReadState + Send + Sync {
 
     fn cluster_time_ms(&self) -> u64;
 
-    /// Returns the applied voter sets, which are at least as new as earlier reads of the state.
+    /// Returns the Raft voter sets from the applied state. They are no older than any earlier state read.
     fn voters(&self) -> Result<Vec<Vec<u64>>, StateError>;
 
     /// Returns the earlier of this machine's and the leader's wall clock, so one fast clock expires no saves.

@@ -45,8 +45,8 @@ pub(crate) struct Reclaimer {
     pass_ended: Notify,
 }
 
-/// A key and its anchor, the save up to which its garbage is collected. That is the newest save that is
-/// complete in this replica and not newer than the save that every replica must have.
+/// A key and its anchor, the save up to which the key's garbage is collected. The anchor is the newest save
+/// that is complete in this replica and not newer than the save that every replica must have.
 struct AnchoredKey {
     key: KeyConfig,
     anchor: Completed,
@@ -152,7 +152,7 @@ impl Reclaimer {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
-    /// Deletes a key's old saves, except `history` and saves being read. Returns those kept only for readers.
+    /// Deletes a key's old saves, except `history` and saves being read. Returns the latter, minus `history`.
     async fn collect(
         &self,
         AnchoredKey { key, anchor, .. }: &AnchoredKey,
@@ -192,7 +192,7 @@ impl Reclaimer {
                 keys.push((bytes, anchored));
             }
         }
-        // Keep the histories if dropping them all would not suffice: something else has filled the disk.
+        // Drop no old saves if dropping them all would free too little: something else has filled the disk.
         if keys.iter().map(|(bytes, _)| bytes).sum::<u64>() < missing_bytes {
             return Ok(());
         }

@@ -17,7 +17,7 @@ const BULK_HEAD_START: Duration = Duration::from_secs(1);
 /// How long to wait for silent replicas once the other replies allow a result.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The replicas that must report an object as missing. A replica that fails to respond never counts.
+/// How many replicas must report an object absent before it counts as missing. No response is not a report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingOn {
     All,

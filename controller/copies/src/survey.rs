@@ -44,7 +44,7 @@ struct Wait {
 struct SurveyState {
     /// The reports of the last poll, with the time at which it began.
     reports: Option<(Instant, Reports)>,
-    /// The time of each recent poll, with the log index up to which a replica then needed all saves.
+    /// The time of each recent poll, and the log index that a replica had to reach to be complete then.
     required: VecDeque<(Instant, u64)>,
     waits: Vec<Wait>,
 }
@@ -151,7 +151,7 @@ impl Survey {
         Ok(status)
     }
 
-    /// Returns the status, counting a replica as complete only if it has every save applied here.
+    /// Returns the status. A replica counts as complete only if it has every save in this node's Raft state.
     async fn settled_status(&self) -> Result<FilesStatus> {
         let raft = &self.quorum.peers.raft;
         let wanted = raft.view().copies()?.last_index();
@@ -173,7 +173,7 @@ impl Survey {
         }
     }
 
-    /// Returns the status from `reports` or else the last poll, tolerating a few seconds of lag.
+    /// Builds the status from `reports` or the last poll. A replica a few seconds behind counts as complete.
     pub fn recent_status(&self, reports: Option<Reports>) -> Option<FilesStatus> {
         let record = self.record().ok()??;
         let surveyed = self.surveyed.lock();
@@ -261,7 +261,7 @@ fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
             complete: has_all && report.problem.is_none() && report.damaged_objects == 0,
             bytes: report.bytes,
             room_bytes: report.room_bytes,
-            // Hide the backlog of a caught-up replica, since a busy key always has a save left to check.
+            // Report no backlog for a caught-up replica, since an often-saved key always has some.
             lacking_keys: if has_all { 0 } else { report.progress.lacking_keys },
             lacking_bytes: if has_all { 0 } else { report.progress.lacking_bytes },
             damaged_objects: report.damaged_objects,

@@ -29,7 +29,7 @@ const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
 /// Maximum number of rolled back keys, and of checkpoint problems, that a take-over plan lists.
 const ROLLBACKS_MAX: usize = 10_000;
-/// Maximum attempts to record a key's adopted save. An attempt is refused if the voters changed meanwhile.
+/// Maximum attempts to commit the save chosen for a key. An attempt fails if the voters changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +56,7 @@ struct Directories {
     reports: BTreeMap<u64, Report>,
     /// For each member that is not in `reports`, why it has no usable directory.
     problems: Vec<String>,
-    /// The directories together may lack saves that were committed.
+    /// Whether some committed saves may be in none of the reporting directories.
     are_too_few: bool,
 }
 
@@ -109,7 +109,7 @@ impl TakeOver {
                 key_text(key)
             )));
         }
-        // Claim an epoch above those of all saves too, since ownership claims may have been lost with a disk.
+        // Claim an epoch above that of every chosen save, since a lost disk may have held ownership claims.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
         self.each_key("recorded", adoptions.collect()).await?;

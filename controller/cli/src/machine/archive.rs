@@ -92,7 +92,7 @@ pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machin
     })
 }
 
-/// Like [`unpack`], but puts the settings below `dir` instead of into `installed`, and points `copy` at them.
+/// Unpacks the settings into `dir`, not into the machine's `installed` layout, and points `copy` at them.
 pub(crate) async fn unpack_elsewhere(
     installed: &Layout,
     archive: &Path,

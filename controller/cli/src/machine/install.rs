@@ -57,7 +57,7 @@ pub(crate) fn write_settings(
     Ok(())
 }
 
-/// Starts the programs other than the controller, and waits for the drone. `own` has the machine's token.
+/// Starts all programs but the controller, and waits for the drone. `own` is this machine's API client.
 pub(crate) async fn start(
     layout: &Layout,
     machine: &Machine,
@@ -173,7 +173,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // Say "if": a joining machine may have no token that can check whether a public certificate exists.
+    // Word the advice conditionally: a joining machine may have no token to look up public certificates.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,

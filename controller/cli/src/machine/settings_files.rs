@@ -30,9 +30,9 @@ pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY
 pub(crate) enum Entry {
     /// The controller forms a new cluster, for which it accepts the bootstrap token.
     FormsCluster,
-    /// An operator starts the controller later, so it must itself ask the members to add it, with `--join`.
+    /// The controller asks the members to add it, with `--join`, because an operator starts it only later.
     Asks,
-    /// The controller is a member, or this command adds it.
+    /// The controller is already a member, or the running `holdfast` command adds it to the cluster.
     Added,
 }
 

@@ -104,8 +104,8 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(text) = with_moved_store(layout, &settings)? {
         write_drone_settings(layout, &text)?;
     }
-    // Treat credentials as new if they were rotated in or after the applied version. That version itself
-    // counts, because two concurrent changes can have the same version number.
+    // Rewrite credentials that were rotated in or after the last applied settings version, `before`. Include
+    // that version, because two concurrent changes can have the same version number.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     let store_ca = (STORE_CA, settings.store_ca.as_deref());
     if is_new(settings.store_rotated_in)

@@ -57,7 +57,7 @@ impl Setback {
         Self { text, backend: Some(ended.clone()), is_broken: true }
     }
 
-    /// Returns a setback only if too many keys failed with the new version and were `pinned` to an older one.
+    /// Returns a rollout-stopping failure if too many `pinned` keys fell back after failing the new version.
     fn of_pinned(pinned: &[PinnedKey], working: usize) -> Option<Self> {
         let failed = Vec::from_iter(pinned.iter().filter(|it| it.backend.is_some()).map(|it| named(&it.key)));
         let text = format!("fails on {}", first_few(&failed));
@@ -165,7 +165,7 @@ impl Restarter<'_> {
         Ok(failed)
     }
 
-    /// Ends a rollout at a setback, and rolls back if `version` is broken. Returns the command's error.
+    /// Returns the error for a rollout that `setback` stopped, after rolling back `version` if it is broken.
     pub(crate) async fn give_up(&self, version: u64, previous: Option<u64>, setback: &Setback) -> CliError {
         let name = self.name;
         let output = match &setback.backend {

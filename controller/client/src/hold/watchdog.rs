@@ -82,7 +82,7 @@ fn run() {
     }
 }
 
-/// Returns when to end the process, or `None` if the lease is still held. The caller keeps the first `Some`.
+/// Returns when to exit the process, or `None` while the lease is held. Only the first `Some` may be used.
 fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
     match state {
         LeaseState::Held(deadlines) if now_ms < deadlines.soft_at_ms => None,

@@ -29,7 +29,7 @@ impl RunningRound {
     }
 }
 
-/// Keeps a lease in its renewal round until this value is dropped.
+/// A lease's membership in a group of locks that one request renews. Dropping it stops the renewals.
 #[derive(Debug)]
 pub(super) struct RoundMember {
     id: LeaseId,

@@ -38,7 +38,7 @@ struct ScheduledLock {
 
 #[derive(Debug, Default)]
 pub(super) struct RenewalSchedule {
-    /// The time from when a renewal is due until the soft deadline, which is the same for all locks.
+    /// The time between a renewal's due time and the lock's soft deadline. All locks here share this value.
     window_ms: u64,
     locks: BTreeMap<LeaseId, ScheduledLock>,
     /// The locks by due time, except any whose single renewal is in flight.
@@ -144,7 +144,7 @@ impl RenewalSchedule {
     pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
         let Some(mut lock) = self.take(id) else { return };
         let old = lock.deadlines;
-        // Read the clock while the state is locked, so that a lease that was once seen as lost stays lost.
+        // Read the clock under the state's lock, so that no renewal revives a lease already seen as lost.
         lock.sender.state.send_if_modified(|state| {
             let now_ms = now_ms();
             let before = *state;

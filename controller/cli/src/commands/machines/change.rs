@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 pub(super) const POLL: Duration = Duration::from_millis(500);
 /// Timeout for all machines to apply one version. In the largest clusters they report once a minute.
 const SPREAD_DEADLINE: Duration = Duration::from_secs(5 * 60);
-/// The shorter timeout that applies if every lagging machine has a problem or does not report.
+/// Replaces `SPREAD_DEADLINE` if each machine still awaited has a problem or has sent no report.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const WILL_FOLLOW: &str =
     "The others have the change, and these take it by themselves once they can.";
@@ -198,7 +198,7 @@ impl<'a> Change<'a> {
                     &format!("\nThe join token {} is revoked; create a new one if you need it.", token.name);
             }
             self.take(step, next).await?;
-            // Do not advise a rerun on failure here, because it would begin another rotation.
+            // On failure, do not advise rerunning this command: a rerun would begin another CA rotation.
             self.spread(WILL_FOLLOW).await.map_err(|error| failed!("{text}\n{error}"))?;
             return Ok(format!("{text}\n{SAVE_ARCHIVE}"));
         }
@@ -303,7 +303,7 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Waits until all machines use the local settings version, and returns them. Errors end with `advice`.
+    /// Waits until all machines apply this one's settings, and lists them. A timeout error includes `advice`.
     pub(super) async fn spread(&self, advice: &str) -> Result<Vec<MachineInfo>, CliError> {
         let version = self.authority.settings.version;
         self.wait_for(advice, |machine| {
@@ -312,7 +312,7 @@ impl<'a> Change<'a> {
         .await
     }
 
-    /// Like [`Self::spread`], but waits until `has_it` is true for every machine.
+    /// Polls the machines until `has_it` is true for all, and lists them. A timeout error includes `advice`.
     pub(crate) async fn wait_for(
         &self,
         advice: &str,

@@ -27,7 +27,7 @@ pub(crate) struct IsolateArgs {
     place: DirArgs,
 }
 
-/// Publishes the isolation setting, even if a machine is down and still lacks the previous settings.
+/// Runs `machines isolate-backends`, without first waiting for all machines to apply earlier settings.
 pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result<(), CliError> {
     let networks = match args.allow_inbound.as_slice() {
         [] => None,

@@ -23,7 +23,7 @@ pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
 }
 
 fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
-    // Skip the mount check if this record is lost or damaged, since that must not stop a restore.
+    // Skip the mount check if `files-dir.json` is missing or damaged, since that must not stop a restore.
     let json = std::fs::read(data_dir.join("files-dir.json")).ok()?;
     let RecordedMount { directory, mount_point } = serde_json::from_slice(&json).ok()?;
     let device = |path: &Path| path.metadata().ok().map(|about| about.dev());

@@ -36,7 +36,7 @@ pub(super) async fn open_backup(here: &ThisMachine) -> Result<Option<Store>, Cli
     Err(failed!("the backup {} {problem}\nTo go on without it, add --from none.", store.url()))
 }
 
-/// Reports the last good backup in `target` to the cluster, whose restored state predates that backup's end.
+/// Tells the restored cluster of the last good backup in `target`, which ended after its state was saved.
 pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     let backup = Backup::open(target).await?;
     let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);

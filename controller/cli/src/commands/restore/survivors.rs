@@ -44,7 +44,7 @@ impl MachineFacts {
     fn verdict(self) -> MachineVerdict {
         let is_alive = self.votes == Some(true) || self.is_connected == Some(true);
         match self {
-            // Keep a machine named in `--lost` if its controller has rejoined; only its drone is given up.
+            // A `--lost` machine whose controller votes again stays in the cluster; do not await its drone.
             Self { is_named: true, votes: Some(true), .. } => MachineVerdict::Back,
             Self { is_named: true, .. } => MachineVerdict::Lost,
             Self { is_off: true, .. } if !is_alive => MachineVerdict::Lost,

@@ -169,7 +169,7 @@ impl Decisions {
                 self.code = code.or_else(|| signal.map(code_of));
                 self.died_of = signal;
                 self.main = None;
-                // The guard is not overdue: it first gives the command's leftover processes time to exit.
+                // Cancel the guard's timeout, since the guard first lets leftover processes exit.
                 if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }

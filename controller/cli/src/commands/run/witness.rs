@@ -56,8 +56,8 @@ impl Witness {
         self.pid().and_then(|pid| pending_signals(pid).ok()).unwrap_or_else(SigSet::empty)
     }
 
-    /// Replaces the witness process if it was signalled before the command started, as by `pkill cat`.
-    /// Otherwise that signal would be attributed to the command.
+    /// Respawns the witness, the idle `cat` that shows which signals reach the command, if it was signalled
+    /// before the command started (as by `pkill cat`). That signal would seem to have reached the command.
     pub(super) fn reset(&mut self) {
         if self.pending().iter().next().is_some() {
             self.process = spawn();
@@ -92,7 +92,7 @@ impl Witness {
                 }
             }
             self.undecided.pop_front();
-            // Another process's pending signals cannot be cleared, so replace the witness process.
+            // Respawn the witness `cat` to clear its pending signals, which cannot be cleared from outside.
             let next = spawn();
             self.received.extend(&self.pending());
             self.process = next;

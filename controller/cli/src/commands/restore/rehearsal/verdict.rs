@@ -16,7 +16,7 @@ const NEVER_CHECKED: [&str; 3] = [
 #[derive(Default, Serialize)]
 pub(super) struct RehearsalVerdict {
     pub(super) usable: bool,
-    /// The machine whose place a restore would take.
+    /// The machine that a restore would replace with a new one.
     pub(super) machine: String,
     pub(super) address: String,
     pub(super) cluster_id: String,

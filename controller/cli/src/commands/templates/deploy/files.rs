@@ -53,7 +53,7 @@ impl TrialFiles {
         Ok(())
     }
 
-    /// Waits for the final save of the terminated backend `old`, and records it for the advice.
+    /// Waits for the terminated backend `old` to make its final save, and records that save for `advice`.
     pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
         let began = Instant::now();
         while began.elapsed() < SAVE_WAIT

@@ -117,7 +117,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // If the template has only one version, test it again: repeating a failed first deploy must not pass.
+        // Retest a template's only version, or rerunning a failed first deploy would succeed as "unchanged".
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
@@ -150,7 +150,7 @@ pub(crate) async fn run(
         }
     };
     let Err(error) = deployed else { return Ok(()) };
-    // Give no advice on the trial key's files if the tried version became current.
+    // If the tried version became current, omit the advice on restoring the files from before its trial.
     let current = client.template(&name).await.map(|it| it.version).ok();
     files.take_if(|files| Some(files.version) == current);
     Err(with_advice(&restarter, error, files).await)
@@ -280,7 +280,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
         Change::Released { previous } => ("released", Some(previous), 1),
         Change::RolledBack => ("restored", None, 1),
     };
-    // After a new release, restart keys even if their version has the same content: `--force` needs that.
+    // After a release, also restart keys whose older version has identical content, as `--force` requires.
     let is_outdated = |key: &TemplateKey| {
         key.version().is_some_and(|runs| {
             runs != version

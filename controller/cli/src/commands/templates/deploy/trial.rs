@@ -18,7 +18,7 @@ const KEYS_MAX: usize = 3;
 
 pub(super) enum TrialOutcome {
     Released,
-    /// The version stays on trial until a key next starts.
+    /// No key could try the version with this number, so it stays on trial until a key next starts.
     Later(u64),
 }
 
@@ -105,7 +105,7 @@ pub(super) async fn run(
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
         let key = TemplateKey { running: None, token, ..key };
         files.wait_for_restore(restarter).await?;
-        // Print the advice now: the check below can take two ready timeouts, and the operator may not wait.
+        // Print how to restore the files now: the operator may not sit out the restart's two ready timeouts.
         if let Some(advice) = files.advice(restarter).await {
             out.note(&advice);
         }
@@ -136,7 +136,7 @@ pub(super) async fn run(
     ))
 }
 
-/// Starts a key with a template's only version, which has no trial, since there is nothing to go back to.
+/// Tests a template's first version by starting `key`. It gets no trial, having no version to fall back to.
 pub(super) async fn try_first_version(
     restarter: &Restarter<'_>,
     version: u64,
@@ -227,8 +227,8 @@ fn candidates(
     keys
 }
 
-/// Restarts the key, again after each failure, until the trial ends. If the key does not get the version,
-/// withdraws the trial and returns `None`.
+/// Restarts the key after every failed start until the cluster has judged the version on trial, and returns
+/// that version. If the key does not get the version, withdraws the trial and returns `None`.
 async fn verdict(
     restarter: &Restarter<'_>,
     known: &TemplateKey,
@@ -269,8 +269,8 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
-        // Withdraw the trial if the key failed before it and keeps failing. The cluster would never decide:
-        // it ignores such failures, and does not move a key back once it has served with the new version.
+        // Withdraw the trial if the key was failing beforehand and still fails. The trial would never end:
+        // the cluster ignores such a key's failures, and reverts no key that has served the new version.
         if known.was_failing
             && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
             && client.withdraw_trial(name).await?
