@@ -88,8 +88,8 @@ pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Optio
         let (applied, membership) = frozen.applied().map_err(io::Error::other)?;
         let Replayed { txn, last, memberships, left_out } = replay(frozen, applied, &data_dir.join("log"));
         let mut header = header(&txn, last, &membership, 0).map_err(io::Error::other)?;
-        // Add later members to the header, but drop none. A removal may be uncommitted, and a restore must
-        // check that every possible member is down.
+        // Add the members from replayed entries to the backup's header, but remove none. A removal may be
+        // uncommitted, and a restore must check that every possible member is down.
         for later in &memberships {
             header.members.extend(later.nodes().map(|(id, node)| (*id, node.peer_addr.clone())));
             header.voters = later.voter_ids().collect();

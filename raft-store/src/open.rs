@@ -132,7 +132,7 @@ async fn start(
     in_flight: Arc<InFlight>,
     wakeups: Arc<Wakeups>,
 ) -> Result<Arc<Replica>, OpenError> {
-    // Start with elections disabled, or a sole voter would elect itself before its fitness is checked.
+    // Disable elections at first, or a sole voter would elect itself before its disk and state are checked.
     let raft_config = Arc::new(Config { enable_elect: false, ..raft_config(&config)? });
     let dir = config.data_dir.clone();
     let lock = lock_usable_dir(&dir)?;
@@ -374,7 +374,7 @@ async fn keep_bulk_connections(replica: &Replica) {
 /// Publishes the current leader to subscribers, and fails the replica if openraft has failed.
 async fn watch_leader(replica: Arc<Replica>) {
     let metrics = replica.raft.metrics();
-    // Wake only on role changes. openraft shares this thread, so its metrics are current by then.
+    // Wake only when the Raft role changes. openraft runs on this thread, so `metrics` is current on waking.
     let mut role = RoleChanges::of(&replica.raft);
     let mut urls = replica.endpoint.directory.changes();
     let mut fitness = replica.disk.changes();

@@ -10,11 +10,12 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// Most requests that start in the time that a task needs to pass through Tokio's run queue.
+/// Most requests that may start in the time that one task spends waiting in Tokio's run queue.
 const AHEAD_MAX: usize = 32;
 /// How many permits are returned at once: half of them, so that requests can use the other half meanwhile.
 const HALF: usize = AHEAD_MAX / 2;
-/// Permits are returned after this long at most, so that peers' proposals start even if the runtime is stuck.
+/// The longest wait for the run queue before permits are returned anyway, so that peers' proposals start even
+/// if the runtime is stuck.
 const PASS_MAX: Duration = Duration::from_millis(250);
 
 /// A rate limiter that admits requests in FIFO order. Callers outside the Tokio runtime need their own

@@ -131,7 +131,7 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // Check the certificate first, so that the peer's greeting is recorded even if it closes at once.
+            // Poll the certificate check first: it records the greeting, even if the peer closes at once.
             biased;
             refusal = endpoint.until_cert_rejected(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
@@ -160,7 +160,8 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // Send the commit index at once to the waiting peer. Skip non-members, to bound memory.
+                    // Have replication send this peer the commit index now, since it waits to apply the
+                    // entry. Skip non-members, to bound memory.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }

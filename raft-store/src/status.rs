@@ -258,7 +258,7 @@ impl Store {
         }
     }
 
-    /// Returns the controllers of other clusters that this replica has recently met because of a restore.
+    /// Returns the recently seen controllers of clusters that were restored from this one, or vice versa.
     pub fn other_clusters(&self) -> Vec<OtherCluster> {
         self.replica.endpoint.other_clusters.recent()
     }

@@ -17,8 +17,8 @@ pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
 /// Most drones and clients whose renewal rounds one expiry sweep examines.
 pub const SWEEP_ROUNDS_MAX: usize = 256;
-/// Limits one sweep's work on expired renewal rounds, to the equivalent of this many drones' rounds. Each
-/// drone's round counts as rewriting [`PAGES_PER_DRONE`] lease pages.
+/// Limits the lease pages that one sweep rewrites for expired renewal rounds, in units of [`PAGES_PER_DRONE`]
+/// pages, which is the cost of one drone's round.
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most lease pages that one expiry sweep reads.
 pub const SWEEP_PAGES_MAX: usize = 256;

@@ -50,7 +50,7 @@ pub enum Renewable {
 }
 
 impl Renewable {
-    /// Returns the value for a key that may be renewed, but is not in a renewal round.
+    /// Returns `For` if the key has its own ttl, and `Yes` otherwise. The key is in no renewal round yet.
     pub(crate) fn granted(own_ttl_ms: Option<u64>) -> Self {
         own_ttl_ms.map_or(Self::Yes, Self::For)
     }

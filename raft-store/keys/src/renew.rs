@@ -84,7 +84,7 @@ pub fn renew_round(
     request: &RenewRound,
 ) -> Result<Option<RenewOutcome>, StateError> {
     if cx.superseded_by.is_some() {
-        // A restored cluster has replaced this one. The caller then renews key by key, and each is refused.
+        // Refuse, since a restored cluster has replaced this one. The caller's key-by-key retries fail too.
         return Ok(None);
     }
     let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;

@@ -63,7 +63,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // A client has at most one page to rewrite per lock, so many small clients fit in a sweep.
+                // Count at most one page rewrite per lock, so that one sweep covers many small clients.
                 Renewer::Client { .. } => pages.min(members),
             };
         }

@@ -15,8 +15,8 @@ pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     match clock {
         _ if clock <= known || clock > TOKEN_MAX - 2 * INDEX_JUMP => jumped,
         _ if now_ms < backup_made_at_ms => jumped.max(clock),
-        // Derive the first log index from the clock, even if that is the smaller value. A later restore does
-        // the same, and could repeat this log's indexes if they ran ahead of the clock.
+        // Use the clock, even if `jumped` is larger. A later restore also starts from the clock, and could
+        // repeat this log's indexes if they ran ahead of it.
         _ => clock,
     }
 }

@@ -18,7 +18,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The opened databases of a stopped replica.
 pub struct Inspected {
     log: LogStore,
     state: StateHandle,

@@ -52,7 +52,7 @@ pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Pa
             Ok(Err(error)) => error.to_string(),
             Err(_) => "applying that entry panicked".to_owned(),
         };
-        // The failed entry may have made partial writes, so start over and stop before it.
+        // The failed entry may have made partial writes, so replay from the start and stop before that entry.
         end = index_after(replayed.last);
         left_out = Some(format!("the log's entries from index {end} on are left out: {error}"));
     }

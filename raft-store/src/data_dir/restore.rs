@@ -435,7 +435,7 @@ impl<'a> Carry<'a> {
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
                     kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
-                // Clear the references to actions and time limits, whose rows are dropped.
+                // Unlink the backend's terminate action and time limit, since a restore drops their rows.
                 backend.terminate_action = None;
                 backend.end_indexed_at_ms = None;
                 kept.push((table, key, self.encode(&backend)));
@@ -457,7 +457,7 @@ impl<'a> Carry<'a> {
                 // The drone has no backends left, so its drain is complete.
                 drone.drain_deadline_ms = None;
                 drone.stopping = false;
-                // Backdate the registration, so that the drone's name is not still reserved when it rejoins.
+                // Backdate the registration, so that the drone can rejoin under its old name without waiting.
                 drone.registered_at_ms = self.now_ms.saturating_sub(NAME_HELD_MS);
                 drone.session.is_listed = false;
                 // Record the backup's time as the last contact, so that a drone that never rejoins is swept.

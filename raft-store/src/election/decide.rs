@@ -222,7 +222,8 @@ impl Decider {
         Decision { pulse, leader, action }
     }
 
-    /// Returns when this term began. A new term or a restart delays elections, so that a leader can appear.
+    /// Returns when the current term was first seen. After a new term or a restart, also delays this member's
+    /// candidacy, so that a leader has time to appear.
     fn note_term(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         match self.term {
             Some((term, began)) if term == own.term => return began,
@@ -273,7 +274,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // Let a peer that still has a leader go first: it may soon stand with a longer log.
+                // Wait for a peer that still has a leader: it may soon stand for election with a longer log.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }

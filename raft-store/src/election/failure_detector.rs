@@ -13,7 +13,7 @@ const RTT_SAMPLES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
-    /// The median round trip: the larger of the two members' values, since one short of CPU measures too low.
+    /// The larger of the two ends' median round-trip times, since an end that is short of CPU measures low.
     pub round_trip: Duration,
     /// The larger of `round_trip` and the last measurement, because the median lags behind a change.
     pub latest: Duration,
@@ -119,7 +119,7 @@ impl Peers {
         self.peers.iter().filter(move |(_, peer)| responds(peer)).map(|(id, peer)| (*id, peer))
     }
 
-    /// Lists the members that this one hears, with their round trips, for [`Pulse::hears`].
+    /// Lists the responsive peers, each with its median round trip or `NARROW`, for [`Pulse::hears`].
     pub fn hears(&self, now: Duration) -> Vec<(u64, Option<Duration>)> {
         let trip = |id: u64, peer: &Peer| if self.narrow.contains(&id) { Some(NARROW) } else { peer.median };
         self.heard(now).map(|(id, peer)| (id, trip(id, peer))).collect()

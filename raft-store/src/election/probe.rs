@@ -25,7 +25,7 @@ pub const LARGE_TRIPS: u32 = 5;
 const SLOW_BY: Duration = Duration::from_millis(25);
 /// The cooldown between large probes, which bounds their cost on a link with jitter.
 const LARGE_PAUSE: Duration = Duration::from_secs(2);
-/// The pause between large probes on a slow link that is needed for a quorum. Probes delay its real traffic.
+/// The pause between large probes on a slow link that a quorum needs: long, since probes delay real traffic.
 const LARGE_PAUSE_IN_USE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

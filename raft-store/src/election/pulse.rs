@@ -11,7 +11,7 @@ pub const NARROW: Duration = Duration::MAX;
 pub enum Role {
     /// The member was elected, and a quorum follows it.
     Leading,
-    /// The member is linked to a member that leads.
+    /// The member exchanges status messages with a leader, in both directions.
     Following,
     /// The member has just started, voted or stood for election, and waits for the result.
     #[default]
@@ -49,7 +49,7 @@ impl Pulse {
         self.last_log.map(|id| (id.term, id.index))
     }
 
-    /// Returns whether this pulse differs from `earlier` enough not to wait for the next interval.
+    /// Returns true if the term, role, `may_lead` or links differ from `earlier`. Such news is sent at once.
     pub fn is_news(&self, earlier: &Self) -> bool {
         let link = |(id, trip): &(u64, Option<Duration>)| (*id, *trip == Some(NARROW));
         (self.term, self.role, self.may_lead) != (earlier.term, earlier.role, earlier.may_lead)

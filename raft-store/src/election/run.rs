@@ -82,7 +82,8 @@ fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
     (own, membership.nodes().map(|(member, _)| *member).filter(|member| *member != id).collect())
 }
 
-/// Returns the lower of the commit index and the last synced index, or 0 if those entries' terms differ.
+/// Returns the highest index that is both committed and synced here, or 0 if the last committed entry and the
+/// last synced entry are from different terms.
 fn stable_index(elector: &impl Elector) -> u64 {
     let committed: Option<LogId> = elector.raft().data_metrics().borrow_watched().local_committed;
     let durable = elector.raft().watch_log_progress().get().and_then(|flushed| flushed.last_log_id);

@@ -55,8 +55,8 @@ impl Timing {
         self.lease() + round_trip * 10
     }
 
-    /// Returns how long another voter must be the better leader before a hand-over. Connections recover from
-    /// a partition sooner than this.
+    /// Returns how long another voter must remain a better candidate before the leader hands over to it. This
+    /// is longer than connections need to recover from a partition.
     pub fn steady(self) -> Duration {
         self.response() * 2
     }

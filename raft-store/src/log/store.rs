@@ -159,7 +159,6 @@ impl LogStore {
         }
     }
 
-    /// Returns the bytes of entries appended since the log was opened.
     pub fn appended_bytes(&self) -> u64 {
         self.shared.appended_bytes.load(Ordering::Relaxed)
     }

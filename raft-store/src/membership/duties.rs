@@ -24,7 +24,7 @@ pub enum DutyStep {
     Flatten,
     /// Promote a learner that has caught up.
     Promote(u64),
-    /// Defer promoting `learner`, because with the `silent` voters down, a majority would depend on its vote.
+    /// Defer promoting `learner`: the `silent` voters are down, so a majority would need the learner's vote.
     Await { learner: u64, silent: Vec<u64> },
 }
 
@@ -52,8 +52,8 @@ pub fn next_step(seen: &DutyInput<'_>) -> DutyStep {
     let Some(learner) = seen.learners.iter().copied().find(|id| caught_up(*id)) else {
         return DutyStep::Nothing;
     };
-    // A promotion must not depend on the learner's own vote. If the learner lost its disk at that moment, the
-    // old voters could not continue.
+    // Defer the promotion if a majority of the new voters would need the learner's vote. Otherwise the old
+    // voters could not continue if the learner lost its disk at that moment.
     let voters_then = seen.voters.len() + 1;
     let wanted = seen.voters.len().min(voters_then / 2 + 1);
     let silent: Vec<u64> = seen.voters.iter().copied().filter(|voter| !(seen.answers)(*voter)).collect();

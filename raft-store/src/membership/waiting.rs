@@ -111,7 +111,7 @@ impl Waiting {
         WeakWaiting { shared: Arc::downgrade(&self.shared) }
     }
 
-    /// Returns whether a running cluster has dialled this address for one of its members.
+    /// Returns true if a running cluster has connected here, expecting one of its members at this address.
     pub fn is_expected(&self) -> bool {
         self.shared.is_expected.load(Ordering::Relaxed)
     }
@@ -185,7 +185,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
         let report = |error| tracing::warn!(%error, "failed to accept a peer while waiting to join");
         let (stream, from) = tokio::select! {
             accepted = tcp::accept(&listener, report) => accepted,
-            // Stop listening once this process has a member id, or the leader would keep sending that id.
+            // Stop listening once this process has a member id, or the leader would keep assigning it again.
             () = shared.named() => return,
             () = shared.life.cancel.cancelled() => return,
         };

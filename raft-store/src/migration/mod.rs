@@ -16,7 +16,7 @@ use holdfast_tables::{ReadState, StateError, View, old_levels};
 /// Returns the format level if the cluster is formed and below [`FORMAT_LEVEL_MIN`].
 pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError> {
     let is_formed = view.cluster()?.is_some();
-    // Read the level last, or a cluster formed between the two reads would seem to have an old level.
+    // Read the level after `is_formed`, or a cluster formed in between would seem to have an old level.
     let level = view.format_level()?;
     Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
 }

@@ -82,7 +82,8 @@ impl ProposalQueue {
 }
 
 impl Groups {
-    /// Passes proposals to `write` in order, until it returns false. A group waits at most `wait_max`.
+    /// Passes proposals to `write` in order, until `write` returns false. Each group of proposals waits at
+    /// most `wait_max` for the previous group to commit.
     pub async fn run<F: Future<Output = bool>>(
         mut self,
         wait_max: Duration,

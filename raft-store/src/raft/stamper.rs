@@ -135,7 +135,7 @@ impl Stamper {
         *quorum = Some(LedQuorum { term, boot_ms, outage });
     }
 
-    /// Returns the milliseconds since the last [`Self::led_quorum`] of `term`, and the last outage found.
+    /// Returns the milliseconds since this node last led `term` with a quorum, and the last detected outage.
     pub fn last_quorum(&self, term: u64) -> Option<(u64, Option<Outage>)> {
         let last = (*self.quorum.lock()).filter(|last| last.term == term)?;
         Some(((self.boot_ms)().saturating_sub(last.boot_ms), last.outage))

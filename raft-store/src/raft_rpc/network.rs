@@ -195,9 +195,9 @@ impl Pipeline {
 enum Next {
     Request(AppendEntriesRequest<C>),
     End,
-    /// The delay of an append that carries only a commit index has ended.
+    /// Send the delayed empty append, which carries only the commit index.
     HeldLong,
-    /// Check again whether the target is a voter, which may be sent uncommitted entries.
+    /// Check whether the target has become a voter. If so, held-back uncommitted entries may be sent to it.
     LookAgain,
 }
 
@@ -222,7 +222,7 @@ where
     loop {
         let held = hold.is_holding();
         let next = tokio::select! {
-            // Prefer a new request: it carries the commit index, and replaces a delayed empty append.
+            // Poll `input` first: a new append has the commit index, making a delayed empty one redundant.
             biased;
             request = input.next() => request.map_or(Next::End, Next::Request),
             () = hurry.notified(), if held => Next::HeldLong,
@@ -313,8 +313,8 @@ impl RaftNetworkV2<C> for PeerNetwork {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        // Ask the voter to ignore its leader's lease. A member becomes a candidate only if a quorum has lost
-        // its leader, or if the leader hands over.
+        // Ask the voter to ignore the leader lease. This is not disruptive: a member stands for election only
+        // if a quorum has lost its leader, or if the leader hands over.
         let ask = VoteAsk { leadership_transfer: true, ..VoteAsk::from(&rpc) };
         match self.ask(&Request::Vote(ask.clone()), option.hard_ttl()).await? {
             Reply::Vote(reply) => {

@@ -14,7 +14,7 @@ const DATABASES: u64 = 4;
 const OTHER_PER_DATABASE: u64 = 12;
 /// Incoming connections from peers may use 1/8 of the limit on open files.
 const PEERS_FRACTION: u64 = 8;
-/// The bounds on incoming connections from peers. Three members need about a dozen.
+/// The floor for the limit on incoming peer connections. A three-member cluster needs about a dozen.
 const PEERS_MIN: u64 = 64;
 const PEERS_MAX: u64 = 256;
 /// Descriptors for outgoing peer connections, snapshot transfers and the process itself.

@@ -46,7 +46,7 @@ const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// The types of metadata records: user-defined timestamps, and the predecessor of a WAL.
+/// RocksDB's type codes of metadata records: user-defined timestamps, and the predecessor of a WAL.
 const DESCRIPTIONS: [u8; 2] = [10, 130];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -54,7 +54,7 @@ async fn next_reply(frames: &mut Frames, timeout: Duration, what: &str) -> io::R
 
 pub struct SnapshotSender<'a> {
     pub target: u64,
-    /// Records why the receiving member refuses a snapshot, and which entries it has acknowledged.
+    /// Where the sender records the receiver's reason for refusing a snapshot, and its acknowledged entries.
     pub contacts: &'a Contacts,
     pub checksums: &'a Checksums,
     pub transfers: &'a Transfers,

@@ -87,7 +87,7 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.transfers.lock();
-        // Forget only idle transfers. An active one would be added again, and restart its deferral limits.
+        // Drop only idle transfers. An active one would be re-added with new limits on deferring snapshots.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

@@ -48,7 +48,7 @@ impl Reading {
     }
 }
 
-/// A guard for a write in progress. Leaking it stops bounds from being raised, which is slow but correct.
+/// A guard for a write in progress. If it is leaked, scans stop caching first keys: slow, but still correct.
 #[derive(Debug)]
 pub struct Writing<'a>(&'a LowerBounds);
 

@@ -118,7 +118,6 @@ pub struct Layer {
     key_bytes: usize,
     /// The index of the last entry before this layer. `None` for the first layer after opening.
     below: Option<u64>,
-    /// The last entry in this layer.
     pub applied: Option<LogId>,
     /// The new membership, if an entry in this layer has changed it.
     pub membership: Option<StoredMembership>,
@@ -219,7 +218,6 @@ impl Layer {
 pub struct Layers {
     /// The layer that receives new commits.
     pub fresh: Layer,
-    /// The layer that is being written to the database.
     pub flushing: Option<Arc<Layer>>,
     /// The row cache. It shares the layers' lock, so that it is cleared exactly when a flush makes it stale.
     pub hot_rows: HotRows,

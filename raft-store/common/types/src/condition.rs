@@ -54,7 +54,6 @@ impl DroneCondition {
         if self.mounts_code { self.files_store() } else { None }
     }
 
-    /// Returns the newest save format that the drone can read.
     pub fn files_format(&self) -> SaveFormat {
         self.files.as_ref().map_or(SaveFormat::V1, |files| files.format)
     }

@@ -80,7 +80,6 @@ pub enum Report {
     Grouped { dir: PathBuf },
     /// The backend has neither a PID namespace nor a cgroup, so its descendants are killed one by one.
     Uncontained { problem: String },
-    /// The backend's main process is running.
     Started {
         /// The PID as the drone sees it.
         pid: i32,
@@ -99,14 +98,13 @@ pub enum Report {
     Ready,
     /// The guard began a graceful termination by itself, at the soft deadline.
     SoftDeadline,
-    /// The guard sent SIGTERM at a drone's request. Sent only to a restarted drone, which would otherwise
-    /// mistake an exit with 0 for a voluntary one.
+    /// The guard sent SIGTERM at a drone's request. Reported only to a restarted drone, which would otherwise
+    /// take exit code 0 to mean that the backend ended by itself.
     EndAsked,
     /// The guard is killing all of the backend's processes.
     Killing,
     /// The main process failed after the OOM killer killed one of the backend's processes. Precedes `Exited`.
     OutOfMemory { limit_bytes: u64 },
-    /// The main process has ended.
     Exited {
         /// The exit code, or `None` if a signal ended the process.
         code: Option<i32>,

@@ -29,7 +29,7 @@ pub struct KnownState {
     pub restored_from: Option<StatePosition>,
 }
 
-/// Returns true if `at` is in the history of `tip`, which is one of `states`.
+/// Returns true if log position `at` is `tip` or precedes it, in the same cluster or across restores.
 fn includes(states: &[KnownState], tip: &StatePosition, at: &StatePosition) -> bool {
     let history = successors(Some(tip), |child| {
         states.iter().find(|state| state.at.cluster_id == child.cluster_id)?.restored_from.as_ref()
@@ -38,14 +38,15 @@ fn includes(states: &[KnownState], tip: &StatePosition, at: &StatePosition) -> b
     history.take(states.len() + 1).any(|end| end.cluster_id == at.cluster_id && at.index <= end.index)
 }
 
-/// Returns the indexes of the `states` that no other state continues. More than one means a divergence.
+/// Returns the indexes of the `states` from which no other state descends. Several mean diverged histories.
 pub fn branches(states: &[KnownState]) -> Vec<usize> {
     let is_continued =
         |at: &StatePosition| states.iter().any(|tip| tip.at != *at && includes(states, &tip.at, at));
     (0..states.len()).filter(|&number| !is_continued(&states[number].at)).collect()
 }
 
-/// Returns the index of the [branch](branches) in `own`'s cluster, or else of the only one continuing `own`.
+/// Returns the index of the state without descendants in `own`'s cluster. If there is none, returns the only
+/// such state that descends from `own`.
 pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     let mut found = branches(states);
     if let Some(&same) = found.iter().find(|&&number| states[number].at.cluster_id == own.cluster_id) {
@@ -85,7 +86,7 @@ fn has_claim(claims: &[StoreClaim], cluster_id: &str) -> bool {
 /// The inputs for deciding which of a backup's file saves may be copied into a restored cluster's store.
 #[derive(Debug, Clone, Copy)]
 pub struct FilesSources<'a> {
-    /// The store's owners, according to the controllers' replicas. Empty if no replica survives.
+    /// The clusters that have owned the store, as its surviving replicas list them. Empty if none survives.
     pub copies: &'a [StoreClaim],
     pub backup: &'a [StoreClaim],
     pub restored_from: Option<&'a StatePosition>,
@@ -105,7 +106,7 @@ impl<'a> FilesSources<'a> {
     fn belongs(&self, cluster_id: &str) -> bool {
         let is_restored = self.restored_from.is_some_and(|from| from.cluster_id == cluster_id);
         if is_restored || !self.copies.is_empty() {
-            // If replicas of the store survive, trust their owner list: they may be newer than the backup.
+            // Prefer the surviving replicas' list of the store's owners: it may be newer than the backup's.
             return is_restored || has_claim(self.copies, cluster_id);
         }
         let Some(from) = self.restored_from else { return true };

@@ -5,7 +5,6 @@
 
 use super::{FilesChange, FilesRecord, SaveKind};
 
-/// The drone that requests a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sender<'a> {
     pub data_id: &'a str,

@@ -30,12 +30,12 @@ pub enum FilesChange {
     /// Makes the calling drone the writer of the files, under a new token and without starting a backend, so
     /// that it can upload unsaved files from before a restore, or an intact copy of a damaged latest save.
     Reopen { head: Option<Save> },
-    /// The key's home drone cannot save its changes.
+    /// Reports that the drone with the key's unsaved changes cannot save them.
     #[serde(rename = "Trouble")]
     SaveProblem { generation: Generation, kind: SaveProblemKind, message: String },
     /// An object of the save `head` is missing or corrupt.
     Damaged { head: SaveId },
-    /// Old objects up to save `anchor` have been deleted. The next retained save expires in `again_in_ms`.
+    /// Garbage collection has run up to save `anchor`. The next retained save expires in `again_in_ms`.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
     /// Replaces the files with an operator's save, under a lock's token. This outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
@@ -49,7 +49,6 @@ pub enum FilesChange {
     Unchanged { generation: Generation, head: SaveId },
 }
 
-/// The result of a [`FilesChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum Verdict {
     /// The change has been applied, by this attempt or an earlier one.
@@ -58,7 +57,7 @@ pub enum Verdict {
     Changed,
     /// Another drone may still upload newer files of this key. The caller must retry after a pause.
     Wait,
-    /// The token does not hold the key, or a later token has opened the record.
+    /// The caller's fencing token does not hold the key, or a writer with a later token has the files.
     Fenced,
     /// The key's last drone has unsaved files that must be kept, or the caller cannot read the save format.
     Unavailable,
@@ -70,7 +69,7 @@ pub struct Holding {
     pub token: u64,
     /// The backend's `on_loss` setting. `None` for a lock.
     pub on_loss: Option<OnLoss>,
-    /// How long the holder waits before it takes the key's files from a live home drone that cannot save.
+    /// How long the key's holder waits to take the files from a drone that is alive but cannot save them.
     pub claim_ms: u64,
 }
 
@@ -129,8 +128,8 @@ impl FilesRecord {
         }
     }
 
-    /// Moves the record from a store in `from_epoch` to `store`, which has the latest save and a later
-    /// `epoch`. A stale record stays stale. A drone with unsaved writes keeps them, and saves to `store`.
+    /// Points the record at `store`, which has the latest save. The record takes the later `epoch` only if it
+    /// was current in `from_epoch`. A drone with unsaved writes keeps them, and saves to `store`.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -143,11 +142,11 @@ impl FilesRecord {
             return;
         }
         if self.abandoned.epoch == from_epoch {
-            // Carry `abandoned` into the new epoch, so that responses that wait for lost writes still fail.
+            // Keep the marker of lost writes valid in the new epoch, so responses that await them still fail.
             self.abandoned.epoch = epoch;
         }
         if !self.has_save_problem(SaveProblemKind::Missing) {
-            // Reset the save problem: a failure to save to the old store is no reason to leave this drone.
+            // Mark the save as pending: failing to save to the old store must not move the key off its drone.
             let message = message(&format!("the key has moved, and is saved once its drone uses {store}"));
             self.save_problem =
                 Some(SaveProblem { kind: SaveProblemKind::Pending, message, since_ms: now_ms, claim: None });
@@ -230,7 +229,7 @@ impl FilesRecord {
                 if self.reusable_head() != Some(head) {
                     return Verdict::Changed;
                 }
-                // Mark the files as saved. Keep the epoch: after a restore, a drone may upload newer files.
+                // Mark the files as saved. Keep an old epoch, which shows that drones may upload newer files.
                 self.is_open = false;
                 self.save_problem = None;
                 Verdict::Done
@@ -298,7 +297,7 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // Under `OnLoss::Wait`, assume a loss: a drone declared lost may have had unsaved writes.
+                // With `OnLoss::Wait`, record a data loss: a drone declared lost may have had unsaved writes.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -366,14 +365,14 @@ impl FilesRecord {
         Verdict::Done
     }
 
-    /// Returns true if a writer that builds on `head` loses no save that the record knows of.
+    /// Returns true if starting from the save `head` would discard no save that this record knows of.
     fn follows(&self, head: Option<SaveId>, now: &ChangeContext) -> bool {
         if self.is_current(now.epoch) { head == self.head_id() } else { head >= self.head_id() }
     }
 
     fn enter(&mut self, generation: Generation) {
         if !self.is_current(generation.epoch) {
-            // After a restore from a backup, treat earlier backends' writes as possibly lost.
+            // The record may be from a backup, so mark all earlier backends' writes as possibly lost.
             self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
             (self.collection, self.save_problem) = (None, None);
         }

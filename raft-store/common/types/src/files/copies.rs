@@ -44,7 +44,7 @@ impl Voters {
         self.sets.iter().any(|set| set.contains(&member))
     }
 
-    /// Returns true if the log records this directory for its member.
+    /// Returns true if `replica` names the directory that the Raft log has registered for that member.
     pub fn knows(&self, replica: ReplicaId) -> bool {
         self.directories.get(&replica.member) == Some(&replica.directory)
     }
@@ -88,7 +88,7 @@ impl Voters {
     }
 }
 
-/// The voters as recorded in a replica's directory, for the cluster that takes it over after a restore.
+/// The Raft voters as stored in a replica's directory, for a restored cluster that takes the directory over.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct RecordedVoters {
     pub epoch: u64,

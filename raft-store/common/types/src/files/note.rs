@@ -11,15 +11,15 @@ pub struct Note {
     pub boot_id: String,
     /// The save that the working copy equals or is based on. `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The last writer that may have changed the copy since the save `base`. The drone records it after the
-    /// cluster has granted that generation, so that it is never false, and before the backend starts.
+    /// The last writer that may have changed the working copy since the save `base`. The drone sets it before
+    /// the backend starts, but only once the cluster has granted that generation, so it is accurate.
     pub opened: Option<Generation>,
     /// The file system was synced after the last write, so the working copy survives a power loss. Durably
     /// cleared before a backend starts, since one later write can make a file system lose synced data.
     pub is_synced: bool,
 }
 
-/// The identity of the drone that evaluates a note.
+/// The data directory and boot of the drone that is checking whether a working copy is usable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Here<'a> {
     pub data_id: &'a str,
@@ -56,18 +56,18 @@ impl Note {
         let has_base = head.map(|head| head.id) == self.base;
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
-            // The local copy can be newer than `head`, if a delayed `Reopen` was applied after it was saved.
+            // The working copy can be newer than `head` if it was saved before a delayed `Reopen` applied.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // The copy equals the last final save. Do not treat it as the key's live copy: the record is
-                // from a backup, so the key may have run on another drone since.
+                // The working copy equals the last final save, but may not be the newest copy: `record` is
+                // from a backup, and the key may have run on another drone since.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone stopped after it opened the key's record, but before it updated this metadata.
+                // The drone was recorded as the key's writer, but stopped before it could set `self.opened`.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }

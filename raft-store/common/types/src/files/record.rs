@@ -87,7 +87,7 @@ pub struct Home {
     pub cluster: String,
     pub drone: String,
     pub data_id: String,
-    /// When the drone opened the record, in cluster time.
+    /// When the drone became the writer of the key's files, in cluster time.
     pub since_ms: u64,
 }
 
@@ -185,7 +185,7 @@ impl FilesRecord {
         self.head.filter(|head| head.kind == SaveKind::End && !needs_save).map(|head| head.id)
     }
 
-    /// Returns true if an operator deleted the files in store epoch `epoch`, after the writer `written`.
+    /// Returns true if an operator deleted the files in store epoch `epoch`, later than generation `written`.
     pub fn has_deleted(&self, written: Generation, epoch: u64) -> bool {
         self.head.is_some_and(|head| {
             head.kind == SaveKind::Delete && head.id.generation.epoch == epoch && head.id.generation > written
@@ -196,8 +196,8 @@ impl FilesRecord {
         self.save_problem.as_ref().is_some_and(|save_problem| save_problem.kind == kind)
     }
 
-    /// Returns the save to start from: the record's last save, or `largest`, the store's newest, if that is
-    /// newer and the record predates `epoch`. So a store that lacks saves never rolls the files back.
+    /// Returns the record's last save, so that a store that lacks saves never rolls the files back. If the
+    /// record predates `epoch`, returns `largest`, the store's newest save, instead if that is newer.
     pub fn head_by(&self, epoch: u64, largest: Option<Save>) -> Option<Save> {
         let newer = largest.filter(|save| !self.is_current(epoch) && Some(save.id) > self.head_id());
         newer.or(self.head)

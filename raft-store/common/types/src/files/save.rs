@@ -152,12 +152,12 @@ impl Save {
         self.kind == SaveKind::Import && self.as_of_ms == self.id.sequence
     }
 
-    /// Returns true if the backend of the save's generation may have written more afterwards.
+    /// Returns true if the backend that was writing the files may have changed them again after this save.
     pub fn is_intermediate(&self) -> bool {
         matches!(self.kind, SaveKind::Running | SaveKind::Resume)
     }
 
-    /// Returns true if the save closes `generation`, or belongs to a later generation.
+    /// Returns true if this is the final save of the writer `generation`, or a save by a later writer.
     pub fn outdates(&self, generation: Generation) -> bool {
         self.id.generation > generation || self.closes(generation)
     }
