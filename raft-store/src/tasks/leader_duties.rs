@@ -22,8 +22,8 @@ pub const TICK_AFTER_MS: u64 = 1_000;
 /// The idle time after which a leader appends empty entries up to the next index at which replicas compare
 /// checksums, so that the last writes are compared too.
 const COMPARE_AFTER_MS: u64 = 10_000;
-/// Most log bytes between two snapshots. The log holds twice this, plus files left by the last purge. While a
-/// snapshot is sent, it holds three times this plus [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`].
+/// Maximum bytes appended to the log between two snapshots. The log grows to twice this size, plus files that
+/// the last purge left. While a snapshot is sent, the bound is three times this plus `HELD_LOG_BYTES_MAX`.
 const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
 /// Most consecutive sweep or time-limit entries before the other duties are checked again.
 const IN_A_ROW_MAX: usize = 64;
@@ -63,7 +63,7 @@ pub async fn run(replica: Arc<Replica>) {
     }
 }
 
-/// Returns whether this replica may stand when openraft's backstop election timer fires.
+/// Returns whether this replica may stand for election when openraft's own, fallback election timer fires.
 fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     let heard_boot_ms = replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire).max(began_boot_ms);
     let timeout_ms = replica.config.election_timeout_ms * UNFIT_STANDS_TIMEOUTS;

@@ -32,7 +32,7 @@ impl Confirmations {
         self.numbers.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Records that `member` accepted this leader's vote in the append `sent`, even if its log did not match.
+    /// Records that `member` accepted this node as leader in the append `sent`, even if their logs differed.
     pub fn record(&self, member: u64, sent: Moment) {
         self.accepted.lock().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
         self.changed.notify_waiters();

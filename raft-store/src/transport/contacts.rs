@@ -36,7 +36,7 @@ pub struct Dial(u64);
 
 #[derive(Default)]
 struct Contact {
-    /// The newest dial that got a response.
+    /// The sequence number of the newest connection attempt whose result is recorded.
     newest: Dial,
     problem: Option<Problem>,
 }

@@ -208,7 +208,7 @@ impl Endpoint {
             ));
         }
         if !self.membership.leads() {
-            // Only the leader assigns ids: a stale follower may list this disk under a removed id.
+            // Only the leader assigns a member id: a stale follower might assign one that has been removed.
             return Err(format!("{addr} has no name yet: its leader will name it"));
         }
         if self.membership.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {

@@ -44,7 +44,7 @@ where
     };
     let last =
         prev.into_iter().chain(request.entries.iter().map(|entry| entry.log_id)).rfind(|id| is_known(*id))?;
-    // Record the entries that are not sent as acknowledged, so that a later conflict counts as data loss.
+    // Count the skipped entries as acknowledged, so that a later conflict on them is reported as data loss.
     endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
 }

@@ -40,7 +40,7 @@ impl LearnerGate {
         }
     }
 
-    /// Takes the held entries if the target has become a voter.
+    /// Returns the withheld uncommitted entries, once the learner has become a voter (`to_voter`).
     pub fn release(&mut self, to_voter: bool) -> Option<Request> {
         self.held.take_if(|_| to_voter)
     }

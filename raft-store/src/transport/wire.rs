@@ -103,7 +103,6 @@ pub enum Mode {
 /// The first message from the connecting side.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Opening {
-    /// A member connects to a member.
     Hello(Hello),
     /// Asks a process for its identity. Any process may ask.
     Identify,
@@ -138,7 +137,6 @@ pub struct Bind {
 pub enum OpeningReply {
     /// The connecting member's [`Hello`] is accepted; messages follow.
     Welcome { identity: DiskIdentity, starts: Starts, url: String },
-    /// The hello is refused, and nothing else happens.
     Refused(Refusal),
     /// The process's current identity, in response to [`Opening::Identify`] or [`Opening::Bind`].
     Identified { identity: DiskIdentity, naming: Option<Naming> },

@@ -10,8 +10,8 @@ pub const CHECKSUM_EVERY: u64 = 16;
 /// Published checksums are kept in levels. Each level keeps the newest [`CHECKSUMS_PER_LEVEL`] multiples of its spacing,
 /// which is [`CHECKSUM_EVERY`] on the first level and grows by this factor from level to level.
 pub const CHECKSUM_LEVEL_FACTOR: u64 = 16;
-/// Four levels cover the newest 256 entries in steps of 16, and the newest million in steps of 65,536. So two replicas
-/// have common indexes even if one of them is two snapshot intervals behind.
+/// The number of checksum retention tiers. They span the newest 256 entries in steps of 16, up to the newest
+/// million in steps of 65,536, so replicas share indexes even if one is two snapshot intervals behind.
 pub const CHECKSUM_LEVELS: u32 = 4;
 pub const CHECKSUMS_PER_LEVEL: u64 = 16;
 /// Most checksums that are kept: all levels, one on which replicas differ, and one that an operator accepted.
@@ -20,7 +20,7 @@ pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
 /// How many outages are remembered. A restored copy replaces this cluster only if it was made during one.
 pub const OUTAGES_KEPT: usize = 16;
-/// How many restored copies a cluster remembers its verdict on. This exceeds the limit on members.
+/// Maximum number of restored copies that a cluster remembers having judged. It exceeds the member limit.
 pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. At the limit, a leader accepts only an id adjacent to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;

@@ -41,8 +41,9 @@ impl RestoreOrigin {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }
 
-    /// Returns whether this cluster was restored from cluster `cluster_id`, or from the same source as that
-    /// one (`own`) but later. The second case covers a restored cluster that is lost before its first backup.
+    /// Returns whether this cluster replaces cluster `cluster_id`, whose own origin is `own`. It does if it
+    /// was restored from that cluster, or later than that cluster from the same source. The second case
+    /// covers a restored cluster that is lost before its first backup.
     pub fn succeeds(&self, cluster_id: &str, own: Option<&Self>) -> bool {
         self.from_cluster_id == cluster_id
             || own.is_some_and(|own| own.from_cluster_id == self.from_cluster_id && own.index < self.index)
@@ -117,7 +118,7 @@ impl Outage {
 
     /// Returns whether `restore` was made during this outage. `now_ms` and `wall_ms` are the leader's clocks.
     fn covers(&self, restore: &RestoreOrigin, now_ms: u64, wall_ms: u64) -> bool {
-        // Estimate when the restore was made from its age, which needs no wall clock of the other machine.
+        // Subtract the restore's age from the local wall clock, so that clock skew does not matter.
         let made_by_ms = wall_ms.saturating_sub(restore.ran_ms);
         // Also derive the outage's end from its age in cluster time, in case the wall clock was set back.
         let ended_by_ms = wall_ms.saturating_sub(now_ms.saturating_sub(self.ended_at_ms));

@@ -61,7 +61,7 @@ impl<R: ReadState> View<R> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // Without a record, assume an offset of 0 only if offsets were recorded since the cluster formed.
+        // No record means an offset of 0, but only if the cluster has tracked offsets since it was formed.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }

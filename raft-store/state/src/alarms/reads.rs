@@ -7,7 +7,7 @@ use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
 use holdfast_types::{DroneId, FencingToken, KeyConfig, KeyName};
 
-/// The state of the writes that an [`UnsavedAlarm`] is waiting to see saved.
+/// Whether the file writes of a backend that finished an alarm are saved, lost or still pending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlarmResults {
     /// The writes are saved, an operator deleted the files, or the alarm's template was deleted.

@@ -77,12 +77,12 @@ impl AlarmRecord {
         self.replaced_by(self.later.clone(), index)
     }
 
-    /// Adds an alarm at `at_ms` that no backend has read.
+    /// Returns the key's alarms with one more at `at_ms`, which is marked as not yet read by any backend.
     pub(crate) fn with_unread(&self, at_ms: u64, index: u64) -> Option<Self> {
         self.beside([&self.later[..], &[LaterAlarm { at_ms, is_unread: true }]].concat(), index)
     }
 
-    /// Queues `others` together with this alarm, earliest first. An alarm that has rung stays first.
+    /// Sorts this alarm and `others` into the key's queue of alarms. An alarm that has rung stays first.
     fn beside(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
         if self.rung_index.is_none() && others.iter().any(|other| other.at_ms < self.at_ms) {
             others.push(LaterAlarm { at_ms: self.at_ms, is_unread: self.unread_since.is_some() });

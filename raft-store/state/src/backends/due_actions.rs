@@ -69,7 +69,7 @@ pub impl<R: ReadState> View<R> {
                         && now_ms.saturating_sub(*heartbeat_at_ms) < lease.soft_terminate_ms
                         && self.awaits_start(&record.backend_id, &backend)?
                 }
-                // Another action may have replaced this one since the scan.
+                // Send only the backend's latest terminate order. A newer one may exist since the scan.
                 PendingAction::Terminate { .. } => {
                     backend.terminate_action == Some((index, sub)) && is_end_current(&backend, &drone)
                 }

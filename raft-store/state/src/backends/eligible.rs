@@ -17,7 +17,7 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// `formed` is the cluster's default lease, which was fixed when the cluster was formed.
+    /// Creates the requirements for a key without its own ttl. `formed` is the cluster's default lease.
     pub fn new(formed: LeaseConfig, format_level: u32) -> Self {
         Self { formed, format_level, own_ttl_ms: None }
     }

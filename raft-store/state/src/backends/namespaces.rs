@@ -76,7 +76,7 @@ pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecor
     if cx.format_level < FORMAT_LEVEL_TENANTS {
         return Ok(());
     }
-    // Reserve the subdomain even if this backend predates the index and has not been added to it yet.
+    // Index a backend that the backfill has not reached yet, so that its subdomain gets reserved too.
     if backend.access.subdomain.is_some() {
         index_unless_indexed(cx, id, backend)?;
     }

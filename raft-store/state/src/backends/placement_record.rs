@@ -121,7 +121,8 @@ impl SchedulingState {
         }
     }
 
-    /// Adds a new backend's memory. If the drone is demoted for its workload, schedules the next attempt.
+    /// Adds a new backend's memory to the drone's total. If the backend retries a workload that has failed on
+    /// this drone, also schedules the next retry.
     pub(crate) fn add(&mut self, namespace: &str, start: &StartRecord, now_ms: u64) {
         self.declared_bytes = self.declared_bytes.saturating_add(start.memory_bytes);
         let demotion = self.demotions.iter_mut().find(|demotion| demotion.is_for(namespace, &start.workload));

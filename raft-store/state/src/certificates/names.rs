@@ -187,7 +187,7 @@ pub(super) fn order_time_ms(cx: &Context, name: &str, record: &TlsName) -> Resul
         .max())
 }
 
-/// Returns when a served name must next be checked, or `None` if proxies should stop serving it.
+/// Returns when the certificate of `name` is next checked, or `None` if proxies should stop serving the name.
 fn served_due_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
     if let Some(at_ms) = order_time_ms(cx, name, record)? {
         return Ok(Some(at_ms));

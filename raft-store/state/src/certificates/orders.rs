@@ -190,7 +190,7 @@ pub(super) fn order_step(cx: &mut Context, name: &str, id: u64, step: &OrderStep
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
         OrderStep::Failed { kind, ref reason, not_before_ms } => {
-            // Stop counting an order that failed before it was stored, since the CA never validated it.
+            // Refund the rate limits if the order failed before it was stored: the CA never validated it.
             let is_stored = record.progress.order.is_some();
             if !kind.is_refusal() && lease.has_begun && !is_stored {
                 record.progress.attempts.pop();

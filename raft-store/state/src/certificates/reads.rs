@@ -21,7 +21,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::TlsNames, name.as_bytes())
     }
 
-    /// Returns up to `limit` names after `after`, including retired names.
+    /// Returns up to `limit` certificate records after the name `after`, even for names no longer served.
     fn tls_names(&self, after: &str, limit: usize) -> Result<Vec<(String, TlsName)>, StateError> {
         self.records(Table::TlsNames, &row_keys::after(after.into()), None, limit, text)
     }

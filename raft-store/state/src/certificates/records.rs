@@ -25,7 +25,7 @@ pub struct TlsSettings {
     pub acme: Option<AcmeConfig>,
     /// The ACME account. While `acme` is set, the account belongs to the CA that it names.
     pub account: Option<AcmeAccount>,
-    /// After a settings change, the last host name whose certificate check has been rescheduled so far.
+    /// The cursor of the scan that reschedules host names' certificate checks after a settings change.
     pub review_after: Option<String>,
     /// The number of the latest change to any certificate, which is the last row key in `tls_pems`.
     pub revision: u64,

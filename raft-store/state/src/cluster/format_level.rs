@@ -10,7 +10,7 @@ use holdfast_tables::{StateError, Table, row_keys};
 pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), StateError> {
     check_level(level, || format!("the log sets the format level {level}"))?;
     cx.txn.put(Table::Meta, row_keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());
-    // A restored state may lack the index of backends by namespace, whatever its level.
+    // Also backfill the namespace index at formation: a restored state of any level may lack it.
     let may_lack_index = cx.cluster.is_none() || cx.format_level < FORMAT_LEVEL_TENANTS;
     cx.format_level = level;
     if may_lack_index && level >= FORMAT_LEVEL_TENANTS {

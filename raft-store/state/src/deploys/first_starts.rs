@@ -34,7 +34,7 @@ pub(crate) fn judge_first_start(
     }
     if backend.may_have_served() {
         let Some(record) = opened else { return Ok(()) };
-        // Record the version here too: at an older format level, opening the files did not record it.
+        // Record the template version now, in case the files were opened at a format level that did not.
         begin_period(cx, key, from, &record)?;
         return change_key_versions(cx, key, note_served);
     }

@@ -63,8 +63,8 @@ pub(crate) fn judge_trial(
     };
     // Any exit is a failure if the key is kept running. Other backends may exit when their work is done.
     let has_failed = backend.has_failed() || (backend.ended_by_itself() && is_kept(cx, &backend.key)?);
-    // The trial passes if the backend ran until its lifetime limit. An interrupted backend does not count,
-    // since on a lost drone it may have died earlier.
+    // Pass the trial if the backend reached its lifetime limit, unless an operator or the loss of its drone
+    // ended it. On a lost drone, it may have died before the limit.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
     // A clean exit passes the trial only if none of the template's keys is meant to run permanently.

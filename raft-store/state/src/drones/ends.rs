@@ -35,7 +35,8 @@ impl Platform for PlatformState {
     }
 }
 
-/// Prepares the next start of a released key. `ended` is the backend whose reported end released it.
+/// Records a freed key's last backend, ends its finished alarm, and schedules any automatic restart.
+/// `ended` is that backend, if a report of its termination freed the key.
 pub(super) fn prepare_next_start(
     cx: &mut Context,
     name: KeyName,

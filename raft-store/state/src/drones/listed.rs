@@ -24,7 +24,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
     }
     for id in &listed.received {
         let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
-        // Delete the spawn order as delivered, unless it was queued in this session and so is still unsent.
+        // Delete the delivered spawn order. Keep one queued during this session, as it is not sent yet.
         if let Some(backend) = backend.filter(|it| it.token.index() < drone.session.registered_index) {
             delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
         }

@@ -21,7 +21,7 @@ use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::{BackendStatus, DroneId, FencingToken, ListedBackend};
 use std::collections::BTreeMap;
 
-/// A session's backend list, as far as it has been received.
+/// Compares the state with the list of backends that a drone sends, page by page, after it registers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
     drone_id: DroneId,

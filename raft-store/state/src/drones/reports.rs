@@ -109,7 +109,7 @@ fn correct_lost(
     let applies = cx.format_level >= FORMAT_LEVEL_LATE_ENDS
         && matches!(reported, BackendState::Terminated { reason: Some(TerminationReason::KeyExpired), .. })
         && backend.lost_at_ms().is_some()
-        // Backends that were restored from a backup stay `lost`.
+        // Skip a backend that predates this cluster's restore from a backup: it stays `lost`.
         && cx.view().restored()?.is_none_or(|restored| backend.token.index() > restored.index);
     if applies && let Some((_, state)) = backend.history.last_mut() {
         *state = reported.clone();

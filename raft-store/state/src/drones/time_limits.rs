@@ -22,7 +22,7 @@ use crate::entry::{Context, Idle};
 use holdfast_tables::{ReadState, StateError, Table, damaged, name_of, row_keys};
 use holdfast_types::{DroneId, TerminationKind, TerminationReason};
 
-/// A soft termination suffices, since the drone kills the backend after its grace period.
+/// Time limits stop a backend gracefully. That suffices, since the drone kills it after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
 const REASON: TerminationReason = TerminationReason::Swept;
 /// The minimum delay before a drone again reports an idle backend that is kept awake by its key's due alarm.

@@ -180,7 +180,7 @@ pub enum Refusal {
     #[error("the key's files are unavailable: {cause}")]
     FilesUnavailable {
         cause: String,
-        /// The files are expected to become available within the key's ttl, or the time that a save takes.
+        /// True if the files should be available again within the key's ttl, or the time that a save takes.
         is_brief: bool,
     },
     #[error("only a backend that was started from a template can have an alarm")]

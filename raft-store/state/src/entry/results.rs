@@ -57,7 +57,7 @@ pub struct WasHeld(pub bool);
 
 pub struct Formed(pub bool);
 
-/// Nothing was done, because a renewal round's keys or a store's epoch changed after the proposer read them.
+/// The command had no effect: the set of keys to renew, or the store's epoch, changed after it was built.
 pub struct Stale;
 
 /// A kept key cannot start with its template's current version, and waits for the next one.

@@ -149,7 +149,7 @@ pub(super) fn apply_checkpoint(
             if let Some(name) = template {
                 view.usable_template(&key.namespace, name)?;
             }
-            // Refuse to change the owning template during a start: opening the files would overwrite it.
+            // Refuse while a backend has yet to open the files: opening them would overwrite the new owner.
             if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token.0 != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }

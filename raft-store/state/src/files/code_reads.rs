@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[ext(CodeReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the code in save `id` if a checkpoint protects it from deletion, as a new version requires.
+    /// Returns the template's code in save `id`, if it is pinned. A new version may use only pinned code.
     fn code(&self, template: &str, id: SaveId) -> Result<Option<Code>, StateError> {
         let record = self.files(&code_key(template))?.unwrap_or_default();
         let save = record.checkpoints.saves.get(&id.to_string());
@@ -27,7 +27,7 @@ pub impl<R: ReadState> View<R> {
         self.count(Table::CodeBackends, &row, "a number of backends")
     }
 
-    /// Returns the generation of the only upload or deletion that can still be committed to `record`.
+    /// Returns the generation (store epoch and fencing token) of the code upload or deletion in progress.
     fn code_writer(&self, record: &FilesRecord, now_ms: u64) -> Result<Option<Generation>, StateError> {
         let writer = self.owned_files_store(&record.store)?.zip(record.checkpoints.paused_by(now_ms));
         let generation = writer.map(|(store, token)| Generation { epoch: store.epoch, token });

@@ -14,11 +14,11 @@ pub enum ReplicasCommand {
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// The Raft voter sets that the member saw after the format level was raised. Used only if the
-        /// replicas' record has no voters. They are then current, as a later change would have set them.
+        /// The Raft voter sets that the member saw after the format level was raised. They initialize a
+        /// `ReplicasRecord` without voters. They cannot be stale: a later change would have filled it in.
         voters: Vec<Vec<u64>>,
     },
-    /// An operator lets this member's promotion or removal go ahead before the replicas have every save.
+    /// Allows promoting or removing `member` although the file replicas lack some saves, which may be lost.
     AcceptLoss { member: u64 },
     /// A files command, with the replicas that have confirmed the save that it names.
     Confirmed { copies: Vec<ReplicaId>, command: FilesCommand },

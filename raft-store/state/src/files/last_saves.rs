@@ -61,7 +61,7 @@ pub(super) fn keep_undo_point(
             saves.entry(id.to_string()).or_insert(save);
         }
     } else if !last_saves(cx, key)?.contains(&id) {
-        // Unpin the undo's save. A checkpoint of it that a user requested has a later `as_of_ms`, and stays.
+        // Remove the checkpoint that the rollback needed. A user's own has a later `as_of_ms`, and stays.
         saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
     }
     Ok(())

@@ -79,7 +79,7 @@ pub impl<R: ReadState> View<R> {
                 && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
         };
         let is_present = |drone: &DroneRecord| {
-            // Ignore heartbeats of a drone without the key's store: it can neither start nor save the key.
+            // Ignore the drone's heartbeats if it does not use the key's store, as it cannot save the files.
             let at_ms =
                 if can_save(self, drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
             Ok::<_, StateError>(now_ms.saturating_sub(at_ms) < ttl_ms)
@@ -110,7 +110,7 @@ pub impl<R: ReadState> View<R> {
         Ok(lacks_store || is_elsewhere || awaits_home || record.is_damaged || record.needs_marker)
     }
 
-    /// Returns true if a key may be waiting for files on `drone`, which an operator may have to declare lost.
+    /// Returns true if a key may be blocked until `drone` saves its files, or is declared lost.
     fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         let Some(data_id) = &drone.data_id else { return Ok(false) };
         let is_awaited_by_store = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES

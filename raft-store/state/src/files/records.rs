@@ -25,7 +25,7 @@ pub struct ReplicasRecord {
 }
 
 impl ReplicasRecord {
-    /// Returns the log index up to which a replica must be complete to have every required save.
+    /// Returns the log index of the last change to the voters or required saves, which replicas must reach.
     pub fn last_index(&self) -> u64 {
         self.voters.index.max(self.last_save_index)
     }
@@ -67,8 +67,8 @@ pub struct FilesStoreRecord {
     pub losses: u64,
     /// The id of the last cluster that gave up waiting for a drone's unsaved files from before a take-over.
     pub given_up_by: Option<String>,
-    /// The log index at which a drone last came back after the wait for its unsaved files had ended. Keys
-    /// that started before then may have missed that drone's saves.
+    /// The log index at which a drone last returned after the restored cluster had stopped waiting for its
+    /// unsaved files. Keys that started before this index may lack that drone's saves.
     pub late_index: u64,
 }
 
@@ -77,8 +77,8 @@ impl FilesStoreRecord {
         self.awaited.is_empty() || now_ms >= self.awaited_until_ms
     }
 
-    /// Returns whether awaited drones may still bring unsaved files of an earlier epoch. The answer is for
-    /// the start with fencing token `token`, or for a future start if that is `None`.
+    /// Returns how far the drones have got in handing their unsaved files over to this restored cluster, as
+    /// seen by the start with fencing token `token`, or by a future start if that is `None`.
     pub fn handover(&self, now_ms: u64, format_level: u32, token: Option<u64>) -> Handover {
         match () {
             () if !self.is_settled(now_ms) => Handover::Pending,

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// A drone with another data directory took the name. That ends the wait for the old drone's unsaved
-    /// files only in stores that this cluster has yet to take over.
+    /// A drone with another data directory registered under the same name. A restored cluster then stops
+    /// waiting for the old drone's unsaved files, but only in stores that it has yet to take over.
     Replaced,
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departur
     let Some(data_id) = &drone.data_id else { return Ok(()) };
     let cluster_id = cx.cluster()?.cluster_id.clone();
     for (url, mut store) in cx.view().files_stores()? {
-        // Also give up on the drone if it uses a store that this restored cluster has yet to take over.
+        // If this restored cluster has yet to take over the drone's store, do not wait for the drone there.
         let is_to_be_taken =
             store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
         if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {

@@ -56,7 +56,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Undos, &row_keys::key(key.as_name()))
     }
 
-    /// Returns the save that the key's undo would restore, unless the undo is void.
+    /// Returns the save that rolling back the key's failed start would restore, if that is still needed.
     fn undo_point(&self, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
@@ -77,8 +77,8 @@ pub impl<R: ReadState> View<R> {
                 let may_still_open = !backend.has_ended() && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
-            // The backend's record is gone. From format level 6 on, an undo is deleted once its backend
-            // serves, so this one is still needed. A version history proves that the key ran at that level.
+            // The backend's record is gone. Assume that it never served: from format level 6 on, serving
+            // deletes the undo record. Only keys that ran at that level have a version history.
             None => {
                 has_opened
                     && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
@@ -89,7 +89,7 @@ pub impl<R: ReadState> View<R> {
         Ok((is_needed && epoch == Some(undo.generation.epoch)).then_some((backend, record)))
     }
 
-    /// Returns a free key's undo, once the failed start's writes are saved or cannot be saved any more.
+    /// Returns a free key's pending rollback, once the failed start's writes are saved or cannot be saved.
     fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
@@ -156,8 +156,8 @@ pub(crate) fn undo_for(
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Creates an undo for a backend that opened fully saved files, unless the same template version was the last
-/// to use them. `before` and `record` are the files record before and after the open.
+/// Records the save to roll back to if this backend never serves. Requires fully saved files that its
+/// template version did not use last. `before` and `record` are the files record before and after the open.
 pub(super) fn create_undo(
     cx: &mut Context,
     key: &KeyConfig,
@@ -195,7 +195,7 @@ pub(super) fn lasting_undo_point(cx: &Context, key: &KeyConfig) -> Result<Option
     if cx.format_level < FORMAT_LEVEL_LASTING_UNDOS { Ok(None) } else { cx.view().undo_point(key) }
 }
 
-/// Stores a key's undo, and deletes some undos that have become void.
+/// Stores the record for rolling back a key's failed start, and deletes some obsolete ones of other keys.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
     // From format level 6 on, check only a few rows for obsolete undos. They are rare, since an undo is
     // deleted once its backend serves or its save is restored.

@@ -95,7 +95,7 @@ pub(crate) fn begin_period(
     change_key_versions(cx, key, begin)
 }
 
-/// Updates the version history after the files were replaced. A restore brings back its save's version.
+/// Updates a key's version history after its files were replaced. A restore reverts to the version of `save`.
 fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save) -> Result<(), StateError> {
     let undo = cx.view().undo(key)?;
     if undo.is_some() {
@@ -108,8 +108,8 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             return change_key_versions(cx, key, |versions| *versions = KeyVersions::default());
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
-            // Go back to the version from before the undone start. But keep that start's version if it is a
-            // rollback's copy of one that the key already ran, since the original may have been deleted.
+            // Go back to the template version from before the failed start. But if that start ran a
+            // rollback's copy of a version that had served, keep the copy: the original may be deleted.
             let keeps_copy = cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS;
             known
                 .periods

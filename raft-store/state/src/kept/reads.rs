@@ -66,7 +66,7 @@ fn split_due_start(entry: &[u8]) -> Result<(&str, KeyName<'_>), StateError> {
     row_keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
 }
 
-/// Returns the end of a template's range in a start queue. Keys waiting for its next version sort after it.
+/// Returns the row key that ends a template's queued starts, excluding those that await its next version.
 fn queue_end(view: &View<impl ReadState>, template: &str) -> Result<Vec<u8>, StateError> {
     let next = view.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
     Ok(row_keys::due_start(template, next, 0, &[]))

@@ -191,8 +191,8 @@ pub(crate) fn schedule_restart(
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
-    // Raise `Due::version` to the current version. With the older version of a pinned key, the template would
-    // count as updated since the failure, which ends the back-off.
+    // Queue the restart under at least the current version. Under a pinned key's older version, the leader
+    // would see a template update since the failure, and skip the back-off.
     let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token.index() > version_max {
         true => version_max,
         false => 0,

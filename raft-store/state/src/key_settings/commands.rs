@@ -14,8 +14,8 @@ pub enum KeySettingsCommand {
     Delete {
         namespace: String,
         name: String,
-        /// Whether this is the deletion's last step. Earlier steps suspend the key, since its backend could
-        /// still set an alarm that restarts it.
+        /// True for the last `Delete` command of a deletion. The earlier ones suspend the key, since its
+        /// backend could still set an alarm that restarts it.
         is_last: bool,
     },
 }

@@ -203,7 +203,7 @@ pub enum Command {
     EndTrial {
         name: String,
         version: u64,
-        /// Release the version, provided that it has passed. Otherwise it is withdrawn.
+        /// If true, the version becomes current if it has passed its trial. Otherwise it is withdrawn.
         releases: bool,
     },
     /// Stores a copy of version `to` as a new version, provided that `from` is still the current version.
@@ -298,7 +298,7 @@ impl Command {
             {
                 level
             }
-            // Require format level 3 for a digest without `own_leases`, which levels 1 and 2 cannot encode.
+            // Require level 3 if `digest` is set but `own_leases` is not: older layouts cannot encode that.
             Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
             }

@@ -31,7 +31,7 @@ pub impl<R: ReadState> View<R> {
     ) -> Result<(String, Option<IdempotencyRecord>), StateError> {
         let name = match command {
             _ if level < FORMAT_LEVEL_TENANTS => None,
-            // Each access token revokes only the tokens that it issued, so each needs its own record.
+            // Add the issuer to the row key: the same request from another issuer revokes different tokens.
             Command::RevokeKeyTokens { namespace, issuer: Some(issuer), .. } => {
                 let name = format!("{namespace}\0{key}\0{issuer}");
                 return self.idempotency(&name).map(|record| (name, record));
@@ -48,7 +48,7 @@ pub impl<R: ReadState> View<R> {
         let name = name.unwrap_or_else(|| key.clone());
         let mut record = self.idempotency(&name)?;
         if record.is_none() && name != *key {
-            // Fall back to a record without a namespace, from format level 1, if it is of the same request.
+            // Fall back to the same request's record from format level 1, whose row key has no namespace.
             record = self.idempotency(key)?.filter(|record| record.body_digest == *body_digest);
         }
         Ok((name, record))
@@ -74,7 +74,7 @@ pub(super) fn run_once(
         cx.replayed = true;
         return Ok(record.outcome);
     }
-    // Without a record, retrying these commands would start a second backend or conflict with their own lock.
+    // Always record these outcomes, or a retry would start a second backend or conflict with its own lock.
     let needs_record = matches!(command, Command::Lock(_))
         || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
         || matches!(command, Command::Acquire(acquire) if acquire.is_generated);

@@ -46,7 +46,7 @@ pub(super) fn apply_withdrawal(
 ) -> Result<WasHeld, StateError> {
     let is_freed = withdraw(cx, key, what)?;
     match what {
-        // Forget the recorded grant, so that a retry acquires the key again instead of being refused.
+        // Delete the idempotency record, so that a retry acquires the key again instead of being refused.
         Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
             forget_response(cx, &record_name(key.namespace, record))?
         }

@@ -125,7 +125,7 @@ impl<Owner> RenewalPlan<Owner> {
         Self { owner, joins: true, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
     }
 
-    /// Adds commands that renew keys by name, sorted by lease page so that no command rewrites all pages.
+    /// Adds commands that renew keys individually, grouped by lease page so that each rewrites few rows.
     fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
         positions.sort_by_cached_key(|at| page_number(&keys[*at].id));
         let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
@@ -180,8 +180,8 @@ impl NamedPage {
     }
 }
 
-/// Builds the command for a renewal round. Returns `None` if fewer than half of its keys are requested: such
-/// a request is a retry or is for new keys, and the other keys would only leave the round and rejoin it.
+/// Builds the command that renews a group of keys (a round) at once. Returns `None` if under half of them are
+/// requested, as in a retry or a request for new keys: the rest would needlessly leave the round and rejoin.
 fn renew_round(round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
     let &Round { own_ttl_ms, serial, .. } = round;
     let leases = pages.iter().flat_map(|named| named.page.leases.iter().zip(&named.is_named));

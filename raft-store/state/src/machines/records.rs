@@ -39,7 +39,7 @@ impl MachineRecord {
         self.roles.contains(&MachineRole::Drone).then(|| drone_name(&self.name))
     }
 
-    /// Returns true if removing the machine revokes `token`, which includes an operator's replacement tokens.
+    /// Returns true if `token` has the machine's name prefix or is for its drone, so removal revokes it.
     pub fn owns(&self, token: &AccessTokenRecord) -> bool {
         token.name.starts_with(&token_prefix(&self.name))
             || (token.grant.drone.is_some() && token.grant.drone == self.drone())

@@ -85,7 +85,7 @@ fn remove_machine(cx: &mut Context, digest: &str) -> CommandResult<Changed> {
     Ok(Changed(true))
 }
 
-/// Removes a machine, but keeps the key URLs of its admin tokens valid. Only controllers have such tokens.
+/// Removes a machine, but keeps valid the key URLs that its admin tokens issued (only controllers have any).
 fn retire_machine(cx: &mut Context, digest: &str) -> CommandResult<Changed> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Changed(false)) };
     let mut issuers = cx.view().access_tokens()?;

@@ -37,7 +37,7 @@ impl Wanted<'_> {
 
 #[ext(StartFilesReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns true if `launch` asks for the key's files, and their owning template is not `template`.
+    /// Returns true if `launch` would use key files that belong to a template other than `template`.
     fn has_foreign_files(
         &self,
         key: &KeyConfig,
@@ -57,7 +57,7 @@ pub impl<R: ReadState> View<R> {
         })
     }
 
-    /// Returns a refusal if a failed start has opened the key's files and has not been undone yet.
+    /// Refuses a start while the key's files await the rollback of a failed start that opened them.
     fn undo_refusal(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let opened =
@@ -161,7 +161,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if a start of `workload` must ask for the key's files.
+/// Returns true if the key has files that `workload` must not ignore, so its start needs the `files` option.
 fn requires_files(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -172,8 +172,8 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // A template need not ask for files that only its failed starts have used. This lets a version without
-    // the `files` option replace a broken version.
+    // Waive the `files` option if only this template's failed starts have used the files. This lets a version
+    // without that option replace a broken version.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
@@ -215,7 +215,7 @@ fn deploy_refusal(
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {
-        // The template changes if it does not own the files, or owns them but has never run with them.
+        // Detect a change of template: the files belong to another one, or this one never ran with them.
         Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
             record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
         }
@@ -232,8 +232,8 @@ fn deploy_refusal(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Outside a trial, make the start wait for the final save only if the last backend has ended.
-        // Otherwise the wait would be unbounded, and no other version could start in the meantime.
+        // Outside a trial, wait for the previous backend's final save only if that backend has ended.
+        // Otherwise the wait would be unbounded, and would block starts of every version.
         && last.as_ref().is_some_and(|last| last.has_ended())
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

@@ -54,7 +54,7 @@ pub struct Rank {
     lacks_store: bool,
     /// The drone reads only save format 1, and the key's saves may be newer. At worst the start fails.
     may_not_read_saves: bool,
-    /// Nonzero if the key just failed on the drone. Later failures weigh more, so the key rotates drones.
+    /// Nonzero if the key just failed on this drone. Later failures weigh more, so retries cycle over drones.
     failed_here: usize,
     /// The drone's disk is low, or may not fit the key's files. This estimate weighs less than a failure.
     lacks_room: bool,

@@ -32,7 +32,7 @@ pub enum ChoiceKind {
     FirstStart,
     /// The version that last worked for the key, because it is newer or the current version has failed.
     Pinned,
-    /// The version that last worked for the key, because its last backend left no final save.
+    /// The version that last worked for the key. An upgrade needs a final save, which is missing.
     Unsaved,
 }
 
@@ -68,7 +68,7 @@ pub impl<R: ReadState> View<R> {
             (ChoiceKind::Pinned | ChoiceKind::Unsaved, Some(own)) => {
                 Ok(VersionChoice { version: served, template: own.template.under(&current.template), kind })
             }
-            // The key's own version has been deleted, so fall back to the current one.
+            // The version that last worked for the key has been deleted, so start the current one.
             (ChoiceKind::Pinned | ChoiceKind::Unsaved, None) => of_current(ChoiceKind::FirstStart),
             (kind, _) => of_current(kind),
         }
@@ -78,7 +78,7 @@ pub impl<R: ReadState> View<R> {
 /// Returns true if the key's files have no complete save, and none is expected.
 fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -> Result<bool, StateError> {
     let Some(record) = view.files(key)? else { return Ok(false) };
-    // A files record from a backup proves nothing: a later template version may have saved since the backup.
+    // Do not trust a files record from a backup: a later template version may have saved since.
     if view.owned_files_store(&record.store)?.is_none_or(|store| !record.is_current(store.epoch)) {
         return Ok(false);
     }

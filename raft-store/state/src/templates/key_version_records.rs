@@ -13,7 +13,7 @@ pub struct KeyVersions {
     pub template: String,
     /// Which template version wrote which saves, oldest first; at most [`VERSION_PERIODS_MAX`].
     pub periods: Vec<VersionPeriod>,
-    /// Why the key has not moved to another version.
+    /// The key's failure to switch to another template version, if any.
     pub setback: Option<Setback>,
     /// An operator has allowed the key to go back to this version, although it served with a later one.
     pub may_go_back_to: Option<u64>,
@@ -35,8 +35,8 @@ pub struct LastSave {
 pub struct VersionPeriod {
     /// The generation of the period's first save.
     pub from: Generation,
-    /// The time (`as_of_ms`) of the last save before this period. It assigns a restored save to its period,
-    /// since a restored save keeps its time but gets a new id.
+    /// The time (`as_of_ms`) of the last save before this period. A restored save gets a new id but keeps its
+    /// time, so this field is used to find the template version that wrote it.
     pub after_ms: u64,
     /// The template version, or `None` if a save was restored whose version is not known.
     pub version: Option<u64>,
@@ -54,7 +54,7 @@ pub struct Setback {
     pub cause: String,
     /// The weighted count of the failures so far. A failure on a drone that may be faulty counts less.
     pub strikes: u32,
-    /// The key's previous version worked after the failures, so they were not a machine's fault.
+    /// True if the key's previous version worked after these failures, which rules out a faulty machine.
     pub is_confirmed: bool,
 }
 
@@ -69,14 +69,14 @@ impl KeyVersions {
         self.periods.last().is_some_and(|period| !period.has_served)
     }
 
-    /// Returns true if the files began empty, and only backends that never served have had them since.
+    /// Returns true if the key's files began empty, and no backend that opened them ever served a request.
     pub(crate) fn has_only_failed_starts(&self) -> bool {
         self.periods.first().is_some_and(|first| first.after_ms == 0)
             && self.periods.iter().all(|period| period.version.is_some() && !period.has_served)
     }
 
-    /// Returns true if a template version other than `last.version` has served requests since that save. Only
-    /// then is `last` worth keeping, to go back to.
+    /// Returns true if another template version has served requests since the save `last`. Only then is that
+    /// save worth keeping for a rollback.
     pub(crate) fn has_moved_on(&self, last: &LastSave) -> bool {
         let mut later = self.periods.iter().filter(|period| period.from > last.save.id.generation);
         later.any(|period| period.has_served && period.version != Some(last.version))
@@ -93,7 +93,7 @@ impl KeyVersions {
         pair == Some((one, other)) || pair == Some((other, one))
     }
 
-    /// Begins `period`, unless the last period already covers it, and drops old periods.
+    /// Appends `period` to the version history, unless it repeats the last one, and prunes old periods.
     pub(crate) fn begin(&mut self, period: VersionPeriod) {
         let last = self.periods.last().copied();
         if last.is_some_and(|last| last.version == period.version && last.has_served >= period.has_served) {
@@ -103,7 +103,7 @@ impl KeyVersions {
         self.periods.push(VersionPeriod { after_ms, ..period });
         let is_recent =
             |next: &&VersionPeriod| next.after_ms.saturating_add(VERSION_PERIOD_RECENT_MS) > after_ms;
-        // A period is recent if it ended recently, which is when the next one began.
+        // Keep the last period and those that ended recently. A period ends at the next one's `after_ms`.
         let kept = 1 + self.periods.iter().skip(1).filter(is_recent).count();
         self.periods
             .drain(..self.periods.len().saturating_sub(kept.clamp(VERSION_PERIODS_MIN, VERSION_PERIODS_MAX)));

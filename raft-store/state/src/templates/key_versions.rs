@@ -120,8 +120,8 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if a key's failure to upgrade is obsolete, because the template's current version is now a
-/// copy of the key's `own` version.
+/// Returns true if a key's failure to upgrade (`setback`) is obsolete, because the template's current version
+/// has the same content as `own`, the version that the key runs.
 fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &TemplateRecord) -> bool {
     setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }

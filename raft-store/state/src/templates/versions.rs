@@ -34,7 +34,7 @@ pub(crate) fn add_version(
         put_version(cx, name, *number, only);
     }
     if versions.len() >= TEMPLATE_VERSIONS_MAX {
-        // Spare the previous released version, so that failed trials leave one to roll back to.
+        // Never delete the previous released version, so that a rollback has a target after failed trials.
         let is_earlier = |(number, stored): &&(u64, TemplateVersion)| {
             Some(*number) != current && stored.state == VersionState::Released
         };
