@@ -44,7 +44,7 @@ pub struct Failure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outage {
-    /// The outage lasts until a save finishes or a lease expires, so a request can wait it out.
+    /// The files are unavailable only until a save finishes or a lease expires, so a request can wait.
     Brief,
     Lasting,
 }
@@ -101,7 +101,7 @@ impl Failure {
         Self::new(ApiErrorKind::OutcomeUnknown, message)
     }
 
-    /// Returns the error for a batched call that would block. The client resends the call on its own.
+    /// Returns the error for a batched call that would block. The client then resends it outside a batch.
     pub fn would_wait() -> Self {
         let status = StatusCode::from_u16(SEND_ALONE_STATUS).ok();
         Self { status, ..Self::new(ApiErrorKind::Other, "no call waits in a batch") }

@@ -139,7 +139,7 @@ pub(crate) struct Report {
     /// The directory's id, or `None` unless it is open.
     pub directory: Option<DirectoryId>,
     pub voters: Option<RecordedVoters>,
-    /// The epoch of the latest ownership claim in the directory. `foreign_epoch` is another cluster's latest.
+    /// The latest epoch in which any cluster claimed the directory. `foreign_epoch` excludes this cluster.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub progress: Progress,

@@ -36,7 +36,7 @@ impl AuthorityDir {
         let step = step_of(&self.cas.api);
         for purpose in Purpose::ALL {
             let ca = self.ca_mut(purpose);
-            // Before a new rotation, retire any old CA that an interrupted domain change has left behind.
+            // Before starting a rotation, finish any interrupted domain change by retiring its old CA.
             if step == RotationStep::Trust && step_of(ca) == RotationStep::Retire {
                 *ca = advanced(ca, RotationStep::Retire, purpose, &domains)?;
             }
@@ -63,7 +63,7 @@ impl AuthorityDir {
             RotationStep::Retire => RotationStep::Retire,
             _ if is_served && self.settings.domain == domain => return Ok(None),
             _ if is_served => RotationStep::Announce,
-            // Switch to the prepared CA only if it can sign for `domains`. If not, `Trust` creates another.
+            // Switch only if the next CA can sign for `domains`. Otherwise redo `Trust` to create a new CA.
             RotationStep::Switch if next_of(ca).is_some_and(|next| try_signing(&next, &domains).is_ok()) => {
                 RotationStep::Switch
             }

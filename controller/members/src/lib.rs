@@ -135,7 +135,7 @@ impl Members {
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.list().members_refused(self.now_ms());
         }
-        // Use the membership version in this response: the member may lag, and its list is only that new.
+        // Label the list with this response's own membership version, since the responder may be lagging.
         let version = version_in(&response).unwrap_or(0);
         let listed = MemberListing::read(response).await?.members;
         let urls: Vec<String> = listed.iter().filter_map(|member| member.url.clone()).collect();

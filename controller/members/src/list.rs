@@ -33,7 +33,7 @@ pub struct MemberList {
     configured: Vec<String>,
     /// The `https` URLs of controllers that have refused a request without TLS.
     upgraded: Vec<String>,
-    /// The controller to try first: the last leader that was named, or its replacement after a failed probe.
+    /// The controller to try first: the last reported leader, or another one if that leader failed a probe.
     leader: Option<String>,
     /// The members' advertised URLs, which still reach the cluster if all of `configured` are gone.
     members: Vec<String>,
@@ -240,7 +240,7 @@ impl MemberList {
     pub fn failed(&mut self, url: &str, now_ms: u64) {
         self.avoided.retain(|_, period| now_ms < period.end + PROBATION_MS);
         let period_ms = match self.avoided.get(url) {
-            // A failure during the cooldown restarts it at the same length: the attempt was a last resort.
+            // Restart a running cooldown without lengthening it: `url` was tried only as a last resort.
             Some(last) if now_ms < last.end => last.end - last.start,
             Some(last) => ((last.end - last.start) * AVOID_GROWTH).min(AVOID_MS_MAX),
             None => AVOID_MS,

@@ -28,8 +28,8 @@ tokio::task_local! {
     static SERVED: RefCell<Option<ServedHolder>>;
 }
 
-/// Runs `task` until it ends or its token is revoked. `task` is polled first, so that a request awaiting
-/// [`closed`] can still get a response.
+/// Runs `task` until it ends or the token of the request that it serves is revoked. `task` is polled before
+/// the revocation is checked, so that a request awaiting [`closed`] can still get a response.
 pub(crate) fn closable(task: impl Future<Output = ()>) -> impl Future<Output = ()> {
     SERVED.scope(RefCell::default(), select(Box::pin(task), poll_fn(poll_closed)).map(drop))
 }

@@ -158,7 +158,7 @@ impl Session {
         };
         let certificates_cursor = match occasion {
             OpenReason::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
-            // Request the full certificate list, since the old session may still deliver updates.
+            // Request all certificates: the old session may still deliver updates, making the cursor stale.
             OpenReason::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {

@@ -49,7 +49,7 @@ pub(crate) struct Socket {
 impl Socket {
     pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
         let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
-        // Time out a peer that stops reading. Exceed the response timeout, so that a client gets its 504.
+        // Time out a peer that stops reading, but later than the response timeout, so a client gets its 504.
         let stall_max = limits.response.saturating_add(limits.client_silence);
         tcp::set_options(&stream, &probes, stall_max);
         let silence_max = limits.client_silence;

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::time::timeout;
 
-/// Timeout for connecting and for the echo. It allows two retransmissions of a SYN.
+/// Timeout for connecting to a drone's test port, and again for its echo. Allows two SYN retransmissions.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const CONNECTIONS_MAX: usize = 256;
 

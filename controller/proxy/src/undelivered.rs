@@ -82,7 +82,7 @@ impl Undelivered {
         began: Instant,
         now: Instant,
     ) {
-        // Skip long or odd targets, so that a client's token cannot make the health report too large to send.
+        // Ignore overlong or non-printable targets: they hold clients' tokens and could bloat the report.
         let is_plain = target.len() <= TARGET_BYTES_MAX && target.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_plain || !is_failure(cause) {
             return;

@@ -39,7 +39,7 @@ struct OrderAttempt<'a> {
     lease: &'a NameLease,
     accounts: &'a Accounts,
     config: AcmeConfig,
-    /// The certificate in use with its PEM, unless it is from another CA.
+    /// The current certificate and its PEM; `None` if there is none, or the configured CA did not issue it.
     current: Option<(IssuedCertificate, SecretText)>,
     pending: Option<PendingOrder>,
     last_reason: Option<String>,
@@ -47,7 +47,7 @@ struct OrderAttempt<'a> {
     /// Number of this name's orders that failed in the last hour.
     failed_orders: usize,
     began: Instant,
-    /// The leader's wall clock at `began`, used because this machine's clock may be wrong.
+    /// The leader's wall-clock time when this attempt began. This machine's own clock may be wrong.
     began_ms: u64,
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How often to check whether the cluster has its first drone or proxy.
 const UNUSED_INTERVAL: Duration = Duration::from_millis(500);
-/// A connected proxy is reported again once its record is this old.
+/// Age at which a connected proxy's addresses are recorded again in the replicated state.
 const REFRESH_MS: u64 = PROXY_ADDRESSES_MARGIN_MS / 4;
 
 pub async fn keep_recording(store: Store, proposer: Proposer, proxies: ConnectedProxies) {

@@ -33,7 +33,7 @@ pub async fn follow(app: App) {
 async fn step(app: &App) -> Result<(), Failure> {
     let settings = app.store.local().view.tls_settings()?;
     if let Some(acme) = &settings.acme {
-        // Only add names, so that a leader with stale settings cannot stop a certificate's renewal.
+        // Add names but never remove any, so that a leader with stale settings cannot stop a renewal.
         let names = &wanted(app) | &acme.names;
         if names != acme.names {
             app.propose(Command::Tls(Box::new(TlsCommand::Rename(names))), None).await?;

@@ -19,7 +19,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
         Ok(Self { view, settings: view.tls_settings()?, now_ms: view.leader_wall_ms(cluster_time_ms)? })
     }
 
-    /// Returns the status of `name`, or `None` if it is retired or an operator's wildcard covers it.
+    /// Returns the certificate status of `name`, or `None` if retired or covered by an operator's wildcard.
     pub fn info(&self, name: &str, record: &TlsName) -> Result<Option<CertificateInfo>, StateError> {
         let own = self.describe(name, CertificateSource::Own, record.own);
         if own.state == CertificateState::Valid {

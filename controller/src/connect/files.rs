@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 /// How often a waiting connect checks if the drone with the key's files is lost. No log entry signals that.
 const POLL: Duration = Duration::from_millis(100);
 
-/// Waits out a brief outage of the key's files. Returns when a retry may succeed, or at `deadline`.
+/// Waits while the key's files are briefly unavailable. Returns when a retry may succeed, or at `deadline`.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());
@@ -49,7 +49,7 @@ pub(super) async fn of_holder(
     }
     let view = app.store.local().view;
     let mut backend = view.backend(&holder.backend_id)?;
-    // A follower may not have applied the backend's creation yet. Wait for that only if files are in use.
+    // This replica may not have the backend's record yet. Wait for it only if the backend could have files.
     if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
         let applied = app.store.wait_applied(holder.token.index(), APPLY_DEADLINE).await;
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;

@@ -35,7 +35,7 @@ pub(super) async fn read(app: &App, shared: Option<&SharedRead>) -> Result<ReadP
     shared.get_or_init(begin).clone().await
 }
 
-/// Reads the state linearizably. Returns `None` instead if the key looks free, so that it can be acquired.
+/// Reads linearizably, or returns `None` if the key looks free locally and the caller should just acquire it.
 pub(super) async fn read_unless_free(
     app: &App,
     plan: &Plan,

@@ -7,9 +7,9 @@ use holdfast_state::backends::BackendRecord;
 use holdfast_state::entry::Idempotency;
 use std::time::Duration;
 
-/// Maximum restarts of the idle timer per idle limit. Bounds the log entries for a popular key.
+/// Maximum resets of a backend's idle timer per idle timeout. Bounds the Raft entries for a popular key.
 const RESTARTS_PER_LIMIT: u64 = 10;
-/// How long a connect waits for its restart of the idle timer to commit. Writes can stall while reads work.
+/// Timeout for committing a reset of a backend's idle timer, since writes can stall while reads still work.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Restarts a backend's idle timer. The caller must then reread the key, since the backend may have begun to
@@ -20,14 +20,14 @@ pub(super) async fn restart(app: &App, plan: &Plan, backend_id: String) -> Resul
     Ok(())
 }
 
-/// Restarts the idle timer for a connect with an `Idempotency-Key`, unless the local state shows no need.
+/// Resets the backend's idle timer, if due in the local state, before a connect with an `Idempotency-Key`.
 pub(super) async fn restart_before_proposal(
     app: &App,
     plan: &Plan,
     idempotency: &Idempotency,
 ) -> Result<(), Failure> {
     let local = app.store.local();
-    // Ignore errors here: the proposal will report them.
+    // Ignore lookup errors, since the connect's proposal that follows will report them.
     let Ok(Some(found)) = held::find(plan, &local) else { return Ok(()) };
     if is_due(plan, &found.backend, local.now_ms)
         && plan
@@ -39,7 +39,7 @@ pub(super) async fn restart_before_proposal(
     Ok(())
 }
 
-/// Returns true if this connect must restart the idle timer. A connect that gets no token never does.
+/// Returns true if this connect must reset the backend's idle timer. False if it will be refused a token.
 pub(super) fn is_due(plan: &Plan, backend: &BackendRecord, now_ms: u64) -> bool {
     let Some(limit_seconds) = backend.limits.max_idle_seconds.filter(|limit| *limit > 0) else {
         return false;

@@ -344,13 +344,13 @@ struct Connect<'a> {
     /// The batch's shared read. Only the first attempt may use it, since later ones need fresh state.
     batch: Option<&'a SharedRead>,
     deadline: Instant,
-    /// A connect restarts its backend's idle timer at most once.
+    /// Whether this connect may still reset its backend's idle timer, which it does at most once.
     may_restart_idle: bool,
     leaving: Option<LeavingBackend>,
 }
 
 impl Connect<'_> {
-    /// Makes a linearizable read, or returns `None` if the connect should propose without one.
+    /// Reads the state linearizably, or returns `None` if the connect should go straight to a Raft proposal.
     async fn read(&mut self) -> Result<Option<ReadPoint>, Failure> {
         let app = self.app;
         let shared = self.batch.take();
@@ -392,8 +392,8 @@ impl Connect<'_> {
         }
     }
 
-    /// Waits for the terminating `holder`. The first call for a backend only subscribes, so that the next
-    /// attempt sees any change since the last read.
+    /// Waits for the terminating backend `holder` to release the key. The first call for a backend only
+    /// subscribes to changes and returns, so that the caller rereads the key and misses no change.
     async fn wait_for_release(&mut self, holder: Box<Holder>) -> Result<(), Failure> {
         if let Some(leaving) = self.leaving.as_mut().filter(|leaving| leaving.id == holder.backend_id) {
             return Box::pin(leaving.wait(self.app, self.deadline, &holder)).await;
@@ -432,7 +432,7 @@ impl Connect<'_> {
     }
 }
 
-/// Acquires a key that looked free, in `point` or the local state. Also returns the `files` setting.
+/// Acquires a key that looked free at `point`, or locally if `None`. Also returns the backend's `files`.
 async fn acquire(
     app: &App,
     plan: &Plan,
@@ -469,7 +469,7 @@ async fn acquire(
     Ok((step, files))
 }
 
-/// Returns true if proposing would record a backend with a static token under an unused `Idempotency-Key`.
+/// Returns true if the connect would find a static-token backend and use up a fresh `Idempotency-Key` on it.
 fn would_record_static(plan: &Plan, point: &ReadPoint, idempotency: &Idempotency) -> Result<bool, Failure> {
     let is_static = matches!(decide(plan, point), Ok(Some(ConnectState::Done { holder, .. })) if holder.static_token.is_some());
     Ok(is_static && plan.recorded(point, idempotency)?.is_none())
@@ -505,8 +505,8 @@ async fn propose(
             if placed.is_err() && refusals == 1 {
                 placed = plan.place(app, &present, None)?;
             }
-            // Wait for a drone. With an Idempotency-Key, first propose once without a drone, since an earlier
-            // request's result may be replayed.
+            // Wait for a suitable drone. With an Idempotency-Key, skip the wait on the first try and propose
+            // anyway, since replaying an earlier request's result needs no drone.
             if let Err(shortage) = &placed
                 && (idempotency.is_none() || refusals > 0)
             {
@@ -518,7 +518,7 @@ async fn propose(
         let acquired: Result<Acquisition, Refusal> = answer.outcome.reply()?;
         is_refused = acquired == Err(Refusal::NoDrone);
         match acquired {
-            // Retry on `NoDrone`: drones may have just reconnected, or their heartbeats predate an outage.
+            // Retry on `NoDrone`: drones may have just reconnected, or sent no heartbeat since an outage.
             _ if is_refused && (refusals == 0 || Instant::now() < deadline) => {
                 refusals = refusals.saturating_add(1);
             }
@@ -539,8 +539,8 @@ async fn propose(
     }
 }
 
-/// Returns the log index of a replayed request's first attempt. The retry's token is issued as of that index,
-/// so that any revocation since then also voids it.
+/// Returns the log index of a replayed request's first attempt. The retry's connection token is dated to that
+/// index, so that any revocation since the first attempt also invalidates it.
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
     let point = app.read_back().await?;
     Ok(plan.recorded(&point, idempotency)?.map_or(0, |record| record.index))

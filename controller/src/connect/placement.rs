@@ -18,7 +18,7 @@ use std::time::Duration;
 /// the key move off a crowded drone.
 const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
-/// The fields of a command that say where its backend may run. The default names no drone.
+/// The fields of an `Acquire` or `Start` command that say which drones may run the backend; none by default.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Placement {
     pub(super) candidates: Vec<DroneId>,

@@ -19,7 +19,7 @@ const AUTH_BYTES_MAX: usize = 2048;
 #[derive(Debug)]
 pub(super) struct PlannedTemplate {
     pub(super) name: String,
-    /// The template as last read, with the domain for new key URLs. The state machine reads it again.
+    /// The template as last read, with `key_domain` set for new key URLs. `apply` rereads the template.
     pub(super) record: TemplateRecord,
 }
 
@@ -66,7 +66,7 @@ impl PlannedTemplate {
             secret,
             issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
-            // Raise the index to at least the template's creation, since tokens that predate it are void.
+            // Date the token no earlier than the template's creation, since older tokens are invalid.
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);

@@ -82,7 +82,7 @@ impl Visitor {
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            // Raise the index to at least the backend's creation, since tokens that predate it get no route.
+            // Date the token no earlier than the backend's creation, since older tokens get no route.
             issued_index: index.max(holder.token.index()),
         };
         let token = connection_token::issue(key, &payload).map_err(Failure::internal)?;

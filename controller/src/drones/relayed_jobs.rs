@@ -60,7 +60,7 @@ impl DroneJob for FilesJob {
         SessionRequest::Files(self, to)
     }
 
-    /// Always true. Even a job that replaces files is safe to resend, as its lock commits only one save.
+    /// Always true. Even a job that replaces files is safe to resend: only one save can commit per lock.
     fn is_repeatable(&self) -> bool {
         true
     }
@@ -151,7 +151,7 @@ impl<J: DroneJob> RelayedJob<J> {
                 Some(Err(why)) if self.job.is_repeatable() && is_cut_off::<J>(why) => NEXT_SESSION_TIMEOUT,
                 Some(_) => return result,
             };
-            // Keep an earlier attempt's error, since that attempt may have taken effect.
+            // If this attempt was not delivered, keep the previous error: that attempt may have taken effect.
             last = result.or(last);
             let until = deadline.min(Instant::now() + wait);
             if attempt == SESSIONS_MAX || !self.wait_for_session_after(store, &session, until).await {

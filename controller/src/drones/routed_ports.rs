@@ -22,7 +22,7 @@ pub fn routed_ports<R: ReadState>(
 ) -> Result<RoutedPorts, StateError> {
     let Some(cluster) = view.cluster()? else { return Ok(RoutedPorts::default()) };
     let (mut ports, mut longest_ttl_ms) = (BTreeSet::new(), 0);
-    // Adds a backend's port if its address has `ip`. Returns whether it does, or `None` if it has no address.
+    // Collects the backend's port if it is on `ip`, and returns whether it is; `None` if it has no address.
     let mut add = |backend: &BackendRecord| {
         let address = backend.last_address()?;
         if address.ip() == ip {

@@ -61,7 +61,7 @@ impl Fork {
                 reuses: false,
                 format: SaveFormat::V2,
                 now_ms,
-                // Any retention works: the target's only earlier save is a deletion, which is always kept.
+                // Use the default retention. It prunes nothing: any earlier save is a deletion, always kept.
                 keep_ms: KEEP_MS_DEFAULT,
             };
             app.copies.fork((&self.from, self.save), &self.to, new, record.is_current(self.epoch)).await?

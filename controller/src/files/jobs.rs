@@ -41,7 +41,7 @@ impl StoreDrones {
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
                 drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
-            // Prefer drones that read the newest save format: a store taken over may hold any format.
+            // Prefer drones that read the newest save format, since another cluster's store may hold any.
             let format = Reverse(drone.scheduling().condition.files_format());
             (
                 app.closed_sessions.contains(*id),

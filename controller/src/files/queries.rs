@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Most keys read for a reply. The reply samples them at random, so failing keys cannot starve the others.
+/// Maximum candidate keys read for a drone's query. They are sampled randomly, so failing keys starve none.
 const CHOICE_MAX: usize = 4096;
 /// How long a drone's query to commit a small save waits for the replicas of the built-in store. Short, since
 /// each drone may have only a limited number of queries pending.
@@ -47,7 +47,7 @@ pub struct QueryingDrone {
     pub has_job: bool,
 }
 
-/// Returns true if `query` is a step of the administrator's `job`.
+/// Returns true if a drone needs to send `query` to carry out the administrator's `job`.
 pub fn calls_for(job: &FilesJob, query: &FilesQuery) -> bool {
     let (asked, token, kind) = match job {
         FilesJob::TakeOver {} => return matches!(query, FilesQuery::Own { .. }),
@@ -345,7 +345,7 @@ impl QueryingDrone {
 
     fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
         let mut found = awaited_drones(&point.view, &self.store)?;
-        // Add the querying drone, whose store may not be recorded yet.
+        // Always include the querying drone, since the state may not show yet that it uses this store.
         found.insert(self.data_id.clone());
         Ok(found.into_iter().collect())
     }

@@ -156,7 +156,7 @@ pub(super) async fn while_locked<T>(
     done
 }
 
-/// Returns `done`, but ignores its error if a save under `token` was committed: only the response was lost.
+/// Returns `done`, but turns an error into `Ok` if a save under fencing token `token` was committed anyway.
 pub(super) async fn ok_if_committed(
     app: &App,
     key: &KeyConfig,

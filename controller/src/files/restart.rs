@@ -51,7 +51,7 @@ pub async fn restore_running(
     let (token, paused) = pause(app, key, store).await?;
     let restore = async {
         stop(app, caller, key, Some(token)).await?;
-        // Resolve the save again: the backend's final saves may have changed the result.
+        // Look up the chosen save again, since the backend may have made newer saves while it stopped.
         let save = choice.find(app, key, drones).await?;
         drones.run(app, &FilesJob::Restore { key: key.clone(), token, save }).await.map(drop)
     };
@@ -122,7 +122,7 @@ async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
     let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
 }
 
-/// Runs [`stop`], but aborts if the caller hangs up, so that the key is not left locked and down.
+/// Stops the key's backend, but aborts if the client disconnects, so the key is not left locked and stopped.
 async fn stop_for_caller(
     app: &App,
     caller: &Caller,
@@ -174,7 +174,7 @@ fn next_step(
     }
     match view.held_key(key, *now_ms)?.map(|held| held.holder) {
         Some(KeyHolder::Backend { id, .. }) => {
-            // Check access again: the backend's template may differ from the last one that had the files.
+            // Recheck access, since this backend's template may not be the one that last used the files.
             let backend = view.backend(&id)?;
             check_template(view, caller, key, backend.as_ref().and_then(|backend| backend.template_name()))?;
             Ok(StopStep::Terminate(id))

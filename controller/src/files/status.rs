@@ -78,7 +78,7 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    // Also consider the save adopted in a take-over, which the record lacks until the key's next start.
+    // Also consider a save adopted in a store take-over: `record` shows it only after the key's next start.
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);

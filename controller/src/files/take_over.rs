@@ -29,12 +29,12 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// How long preparing a take-over waits for one drone to upload its files, in case its disk hangs.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Starts or joins the take-over. Fails with `ChangeInProgress` if it outlasts the request.
+/// Starts or joins the task that takes over the built-in store. Fails with `ChangeInProgress` on a timeout.
 pub async fn take_over(app: &App, accepts_loss: bool) -> Result<(), Failure> {
     begin_or_join(app, &app.take_over, |progress| run(app.clone(), accepts_loss, progress).boxed()).await
 }
 
-/// Gathers each key's newest save, and reports what a take-over would lose. Poll it like [`take_over`].
+/// Gathers each key's newest save, and reports what a store take-over would lose. Times out like `take_over`.
 pub async fn prepare(app: &App) -> Result<TakeOverPlan, Failure> {
     begin_or_join(app, &app.take_over_plan, |progress| plan(app.clone(), progress).boxed()).await
 }
@@ -51,7 +51,7 @@ async fn begin_or_join<T: Clone + Send + Sync + 'static>(
         let result = task.map(|result| result.ok().flatten().unwrap_or_else(|| Err(Failure::stopping())));
         TakeOverTask { handle, progress, result: result.boxed().shared() }
     };
-    // Do not reuse a finished attempt's result, since machines that were down then may have returned.
+    // Discard a finished task, so that a new one runs: machines that were down may have come back since.
     slot.lock().take_if(|task| task.handle.is_finished());
     let task = slot.lock().get_or_insert_with(begin).clone();
     timeout(REQUEST_DEADLINE, task.result).await.unwrap_or_else(|_| {
@@ -74,7 +74,7 @@ async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Fa
         return Ok(plan);
     }
     let mut problems = Vec::new();
-    // Ask the drones to upload one at a time, or two with copies of one save could pick the same new save id.
+    // Upload from one drone at a time: two drones with copies of one save could pick the same new save id.
     for (_, drone) in &drones {
         *progress.lock() = format!("drone {} uploads what the store lacks", drone.name);
         problems.extend(rescue(&app, drone).await.err().map(|why| format!("drone {}: {why}", drone.name)));
@@ -108,7 +108,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// Updates the `recorded` epoch if the built-in store holds a later claim, as after an interrupted move.
+/// Advances the `recorded` ownership epoch if the built-in store's is later, as after an interrupted move.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

@@ -34,7 +34,7 @@ pub fn save_mode(backend: &BackendRecord) -> Option<SaveMode> {
     Some(backend.start.as_ref()?.files.as_ref()?.save)
 }
 
-/// Returns the `save_token` for the backend's routes, if its responses can wait for saves.
+/// Returns the backend's fencing token if its save mode makes proxies hold responses until files are saved.
 pub fn save_token(backend: &BackendRecord) -> Option<u64> {
     matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token.0)
 }

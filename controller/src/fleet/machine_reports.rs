@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 /// Minimum time between two reports of a machine.
 const REPORT_MS_MIN: u64 = 3_000;
-/// Each machine in the cluster adds this much to the report interval, for at most about 30 reports a second.
+/// Report interval per machine in the cluster. Scaling it keeps the total near 30 reports a second at most.
 const REPORT_MS_PER_MACHINE: u64 = 30;
 /// Grace period after three missed reports, before a machine counts as silent.
 const SILENCE_SLACK_MS: u64 = 5_000;

@@ -54,7 +54,7 @@ impl ProxySighting {
         let port = listen.map(|listen| listen.port()).or(named_port).unwrap_or(HTTPS_PORT);
         let bound = listen.map(|listen| listen.ip()).filter(is_routable);
         let mut hosts = bound.map_or_else(|| machine.clone(), |address| [address].into());
-        // Skip the proxy's NAT address if it is private: it may belong to the controllers' load balancer.
+        // Omit a private NAT source address, since it may be the load balancer in front of the controllers.
         hosts.extend(translated.filter(|address| is_public(*address)));
         let listeners = hosts.into_iter().map(|host| SocketAddr::new(host, port)).collect();
         ProxyAddresses { cluster, token, machine, translated, listeners }

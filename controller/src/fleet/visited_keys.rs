@@ -5,7 +5,7 @@ use holdfast_state::backends::BackendRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long a visit to a key is remembered. Proxies keep reporting a failure for just as long.
+/// How long a visit to a key is remembered. It equals the time for which proxies report a failed request.
 const KEEP_FOR: Duration = Duration::from_mins(5);
 /// How long a visit to an outdated template version is remembered. This is short, so that successes from
 /// before a deploy do not hide the new version's failures.

@@ -60,8 +60,8 @@ pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) 
     })
 }
 
-/// Returns true if a drained drone has disconnected without backends. A leaving machine's drone ends this
-/// way, since it loses its token before it can report that it is stopping.
+/// Returns true if a drained drone has disconnected without backends. This is normal when its machine leaves
+/// the cluster, since the drone's token is revoked before it can report that it is stopping.
 pub fn has_left(drone: &DroneRecord, now_ms: u64) -> bool {
     drone.draining && drone.backend_count == 0 && has_missed_heartbeats(drone, now_ms)
 }

@@ -26,8 +26,8 @@ const FAILURES_MIN: u32 = 3;
 const FREE_MS_MAX: u64 = 10_000;
 /// Like [`FREE_MS_MAX`], for a key started by its alarm. Longer, since many alarms can be due at once.
 const ALARM_FREE_MS_MAX: u64 = 60_000;
-/// The health check notes an alarm that fired but is unfinished this long after its time. That is not
-/// reported as a problem, since the alarm's backend may still be working.
+/// How long after its due time a fired alarm may stay unfinished before the health check mentions it. It is
+/// then only a note and not a problem, since the alarm's backend may still be working.
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 /// A kept key counts as down once its backend has been starting or terminating for this long.
 const CHANGING_MS_MAX: u64 = 60_000;
@@ -50,7 +50,7 @@ pub struct Fleet {
     pub crashing: KeySample,
     /// Number of keys that should be kept running, but are suspended.
     pub suspended: u64,
-    /// Whether kept keys beyond [`CHECKED_KEYS_MAX`] were left out.
+    /// Whether some kept-running keys went unchecked, because there are more than [`CHECKED_KEYS_MAX`].
     pub has_unchecked_keys: bool,
     /// Time left in which no key can be acquired, after a restore from a backup.
     pub quarantine_ms: Option<u64>,
@@ -70,10 +70,10 @@ pub struct Fleet {
     pub replaced_homes: usize,
     /// Keys whose saves are failing, or that wait for a lost home drone.
     pub unsaved: KeySample,
-    /// Keys whose home drone is lost, but that can start without it.
+    /// Keys whose unsaved files were on a lost drone, but that can resume from their last save.
     pub homeless: KeySample,
     pub overdue_alarms: KeySample,
-    /// By template: the keys that keep another version than the current one.
+    /// The keys that are pinned to a version other than their template's current one, by template name.
     pub pinned: BTreeMap<String, KeySample>,
     /// By template: the running keys with an older version, which a deploy would restart.
     pub outdated: BTreeMap<String, KeySample>,

@@ -307,7 +307,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     )
 }
 
-/// Notes that a pool's drones use different stores. Only a note, as this is normal while files are moved.
+/// Returns a note if a pool's drones use different file stores. That is normal while files are being moved.
 fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     let mut stores = BTreeMap::<String, Vec<String>>::new();
     for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {

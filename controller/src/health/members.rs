@@ -16,7 +16,7 @@ pub struct Members {
     pub others: Vec<ClusterInfo>,
     /// Whether a controller leads, so that keys can be acquired and renewed.
     pub is_serving: bool,
-    /// Whether the leader has had time to reach the others.
+    /// Whether the leader has led long enough to have contacted the other members.
     pub is_settled: bool,
 }
 
@@ -93,7 +93,7 @@ impl Members {
 
     /// Returns a finding for each other cluster that a restore has left running.
     fn other_clusters(&self) -> Vec<Finding> {
-        // Ignore another cluster seen at a current member's URL: that machine has since joined this cluster.
+        // Ignore reports of another cluster at a current member's URL: that machine has since joined ours.
         let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
         let mut clusters: BTreeMap<(&str, bool), BTreeSet<&str>> = BTreeMap::new();
         for other in self.views().flat_map(|view| &view.other_clusters) {

@@ -80,7 +80,7 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    // If a restored cluster replaced this one, hide most other problems: they would advise removing machines.
+    // If a restore superseded this cluster, hide most other problems, whose advice is to remove machines.
     if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
         problems.retain(|problem| {
             matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))

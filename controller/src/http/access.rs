@@ -286,7 +286,7 @@ async fn authorise<'a>(
     let endpoint = if is_metrics { Ok(None) } else { endpoints::find(&guard.endpoints, request) };
     let users = match &endpoint {
         Ok(Some(endpoint)) => endpoint.users,
-        // Protected metrics need a token, except before the replica runs, when tokens cannot be looked up.
+        // Require a token for metrics, except before the replica runs, since tokens cannot be looked up then.
         _ if is_metrics && !matches!(guard.rule, Rule::Bootstrap(_)) => Users::ReadersOfAll,
         // Any caller may learn that a path or method does not exist.
         _ => Users::All,

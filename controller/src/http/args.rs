@@ -166,7 +166,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
         if let Some(ReadBody(read)) = parts.extensions.get() {
             let _ = read.set(body.clone());
         }
-        // Only administrative requests have the `ReadBody` extension, for the audit log.
+        // Detect an administrative request by its `ReadBody` extension, which only audited requests have.
         let is_administrative = parts.extensions.get::<ReadBody>().is_some();
         super::authentication::check_again(&parts, is_administrative).await?;
         let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());

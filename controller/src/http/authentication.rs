@@ -145,7 +145,7 @@ impl KnownTokens {
             _ if is_current() => Ok(()),
             Some((began, result)) if *began >= asked => result.clone(),
             before => {
-                // Retry with the short deadline only if no leader is known. A distant leader needs longer.
+                // Shorten the deadline after a failure, unless a leader is known: it may just be far away.
                 let has_failed =
                     matches!(before, Some((_, Err(_)))) && self.store.leader().borrow().is_none();
                 let deadline = if has_failed { CATCH_UP_AGAIN_DEADLINE } else { CATCH_UP_DEADLINE };

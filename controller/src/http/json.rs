@@ -55,7 +55,7 @@ fn not_json(error: &serde_json::Error) -> Failure {
     Failure::bad_request(format!("body is not JSON: {error}"))
 }
 
-/// Refuses a body that serde would explain badly, misread, or spend too much memory on.
+/// Rejects a body before parsing if serde would give a confusing error, misread it, or use too much memory.
 fn check_outline(body: &[u8]) -> Result<(), Failure> {
     let containers =
         || whole_numbers::tokens(body).filter(|(_, token)| matches!(*token, b"{" | b"[")).count();
@@ -73,7 +73,7 @@ fn check_outline(body: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Formats `path` like `keys[2].name`. The request's type bounds the recursion.
+/// Formats `path` like `keys[2].name`. The recursion is only as deep as the request's Rust type is nested.
 fn dotted(path: &Path<'_>) -> String {
     match path {
         Path::Root => String::new(),

@@ -182,7 +182,7 @@ impl Operation {
             .refuses(404, "`NotFound`: there is no such drone.")
     }
 
-    /// Adds the parameters that name a key, which may be free.
+    /// Adds the `name` and `namespace` query parameters, for an endpoint whose key need not be held.
     pub fn of_any_key(self) -> Self {
         let named = self.required_query("name", Name::schema(), "The key's name.");
         named.query("namespace", Namespace::schema(), "The key's namespace.")

@@ -34,7 +34,7 @@ pub fn row_range(
     (start.clamp(first, end.clone()), Some(end))
 }
 
-/// Returns the furthest name that a scan can jump to from `name` without missing a name with `prefix`.
+/// Advances the scan cursor `name` as far as it can without passing any name that begins with `prefix`.
 fn skip(name: &str, prefix: &str) -> String {
     if name.starts_with(prefix) {
         return name.to_owned();

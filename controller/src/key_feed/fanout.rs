@@ -79,7 +79,7 @@ impl Fanout {
         !self.0.lock().cursors.is_empty()
     }
 
-    /// Appends `events`, keeps the last `capacity`, and wakes readers. Returns how many wakeups it avoided.
+    /// Appends `events`, keeps the last `capacity`, and wakes readers. Returns the wakeups saved by batching.
     pub fn push(&self, events: Vec<FeedEvent>, capacity: usize) -> usize {
         let mut ring = self.0.lock();
         let start = ring.end();

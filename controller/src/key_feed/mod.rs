@@ -87,13 +87,13 @@ impl KeyFeed {
         }
     }
 
-    /// Pushes new events and then renewals, so that no renewal precedes its key's acquisition. Returns how
-    /// many wakeups of watches were saved by pushing several events at once.
+    /// Appends new events to their ring buffer before `renewed`, so that no renewal precedes its key's
+    /// acquisition. Returns how many wakeups of watches were saved by appending several events at once.
     async fn round(&self, renewed: &[Arc<Renewal>]) -> Result<usize, StateError> {
         Ok(self.push_events().await? + self.push_renewals(renewed).await?)
     }
 
-    /// Appends the state's new events to the ring buffer.
+    /// Appends the state's new events to the ring buffer. Returns how many reader wakeups batching saved.
     async fn push_events(&self) -> Result<usize, StateError> {
         let view = self.store.local().view;
         let capacity = view.cluster()?.map_or(RING_MAX, |cluster| cluster.key_events_kept.min(RING_MAX));

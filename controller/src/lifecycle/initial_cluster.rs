@@ -55,7 +55,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
                     tracing::info!("{line}");
                 }
             }
-            // Give up. Typically the cluster exists already, and this controller has lost its disk.
+            // Give up on `cluster init`. Usually the cluster exists and this controller has lost its disk.
             Err(error) => return Err(error.to_string()),
         }
         tokio::time::sleep(PAUSE).await;

@@ -40,7 +40,7 @@ impl fmt::Display for Client {
 pub struct ClientLimit {
     shares: Shares<Client>,
     max: usize,
-    /// For the error message: the name of the counted requests, and the source of the limit.
+    /// Text for the error message: what kind of request is counted, and where the limit comes from.
     kind: (&'static str, &'static str),
 }
 

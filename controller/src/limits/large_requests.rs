@@ -78,7 +78,7 @@ async fn poll_throttled<T>(turn: &'static Semaphore, read: &AtomicUsize, work: i
         if let Poll::Ready(done) = polled {
             return done;
         }
-        // Suspend until `work`, which has this task's waker, wakes it.
+        // Return `Pending` once. `work` was polled with this task's waker, so it wakes the task when ready.
         futures::pending!();
     }
 }

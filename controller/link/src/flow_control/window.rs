@@ -24,7 +24,7 @@ pub(super) struct Window {
     /// The position and send time of the ping whose round trip is being measured.
     timed: Option<(u64, Instant)>,
     shortest_round_trip: Option<Duration>,
-    /// When recent pongs arrived, each with the value of `confirmed` before it.
+    /// Samples of throughput: each recent pong's arrival time, and the bytes confirmed before that pong.
     pongs: VecDeque<(Instant, u64)>,
 }
 

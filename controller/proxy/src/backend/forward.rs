@@ -36,7 +36,7 @@ const BUFFER_BYTES_MAX: usize = 64 * 1024;
 pub(crate) enum Delivery {
     /// A read-only request is resent if the backend closes the pooled connection just as it is sent.
     Repeatable,
-    /// Sent at most once, and never to a terminating backend. If it was not sent, the error hands it back.
+    /// The request is sent at most once, never to a terminating backend. If unsent, the error contains it.
     Once { connect_within: Duration },
 }
 
@@ -62,7 +62,7 @@ impl ForwardError {
         match self {
             Self::NotConnected { .. } | Self::ConnectTimedOut(_) => ProxyError::Unreachable,
             Self::ResponseTimedOut(_) => ProxyError::TimedOut,
-            // Avoid a 410, which would tell the client that the request was not sent.
+            // Report a revoked token as an interruption: a 410 would imply that the request was never sent.
             Self::Revoked => ProxyError::Interrupted,
             Self::Http(error) => {
                 let mut cause = error.source();

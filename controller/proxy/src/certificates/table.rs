@@ -43,7 +43,7 @@ pub(super) fn is_replaced(file: &Bundle) -> bool {
 #[derive(Default)]
 pub(super) struct CertificateTable {
     names: HashMap<String, OfName>,
-    /// The names received so far while a controller lists all certificates. Unlisted ones are then dropped.
+    /// The names received so far in a full certificate listing. When it ends, all other names are dropped.
     listed: Option<HashSet<String>>,
     /// For each name whose latest certificate is unusable, the reason. Its previous certificate stays in use.
     pub(super) unusable: BTreeMap<String, String>,

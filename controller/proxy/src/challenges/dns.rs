@@ -72,7 +72,7 @@ fn fill(
     let is_in_domain = |host: &&String| host.split_once('.').is_some_and(|(_, it)| it == zone.domain);
     let server = hosts.iter().find(is_in_domain).or(hosts.first())?;
     let server = name(format!("{server}."))?;
-    // A controller recognises this zone as its own by the SOA contact.
+    // Put `holdfast` in the SOA contact, by which a controller recognises its own cluster's DNS zone.
     let contact = name(format!("holdfast.{}.", zone.domain))?;
     let timer = SECONDARY_TIMER_S;
     let soa = RData::SOA(SOA::new(server.clone(), contact, 1, timer, timer, timer, TTL_S));

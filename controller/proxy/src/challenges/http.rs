@@ -9,7 +9,7 @@ use hyper::http::uri::{Authority, PathAndQuery};
 use hyper::{Response, StatusCode};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-/// A controller requests this token to learn whether a name leads to its cluster.
+/// A fake ACME challenge token, which controllers fetch to check that a host name reaches their cluster.
 const PROBE_TOKEN: &str = "holdfast-probe";
 const TOKEN_BYTES_MAX: usize = 256;
 

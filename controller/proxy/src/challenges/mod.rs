@@ -110,7 +110,7 @@ impl ChallengePorts {
         for (endpoint, error) in failed {
             let (address, flag) = match endpoint {
                 Endpoint::Http(address) => (address, "--http-listen"),
-                // Ignore a failure on a private address: libvirt or LXD may use it, and no CA queries it.
+                // Ignore a private address that fails to bind: libvirt or LXD may own it, and no CA uses it.
                 Endpoint::Dns(at) if has_dns && !is_public(at.ip()) && !self.dns.contains(&at) => continue,
                 Endpoint::Dns(address) => (address, "--dns-listen"),
             };

@@ -30,7 +30,7 @@ pub(super) fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }
 
-/// Returns the value of the cookie `name`, or `None` if it occurs twice, since someone else then set one.
+/// Returns the value of cookie `name`. Returns `None` for duplicates, since the proxy did not set them all.
 pub(crate) fn read<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     let value = values.next()?;

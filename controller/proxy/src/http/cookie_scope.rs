@@ -71,9 +71,9 @@ fn without_domain(cookie: &SetCookie) -> Option<Vec<String>> {
 pub(crate) struct KeyCookies<'a> {
     key_id: &'a str,
     token: &'a str,
-    /// Whether the path is `/TOKEN` alone, for which a cookie's default path is `/`.
+    /// Whether the request path is just `/TOKEN`. Browsers then default a cookie's `Path` to `/`.
     is_bare_token: bool,
-    /// `NAME=VALUE` of the cookies that scripts may read, and that have no copy under this token yet.
+    /// `NAME=VALUE` of each script-readable cookie whose `Path=/TOKEN` copy the browser does not have yet.
     missing_copies: Vec<String>,
 }
 
@@ -90,7 +90,7 @@ impl<'a> KeyCookies<'a> {
                 (None, _) => passed.push(pair.clone()),
                 (Some((_, owner)), _) if owner != key_id => {}
                 (Some((name, _)), None) => passed.push(format!("{name}={value}")),
-                // Drop the stored cookie if its copy for scripts was sent too, so that both see one value.
+                // If the script-readable copy was sent too, forward only that, so scripts and backend agree.
                 (Some((name, _)), Some(_)) if names.contains(name) => {}
                 (Some((name, _)), Some(value)) => {
                     passed.push(format!("{name}={value}"));

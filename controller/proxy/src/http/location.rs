@@ -29,7 +29,7 @@ pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: Soc
     (is_published || is_in_container).then_some(path)
 }
 
-/// Rewrites a `Location` that names the backend's own port to `//host/path`, which keeps the client's scheme.
+/// Rewrites a `Location` that points at the backend's own port, as a scheme-relative URL of the proxy.
 pub(crate) fn keep_on_proxy(headers: &mut HeaderMap, host: &HeaderValue, backend: SocketAddr) {
     let corrected = |location: &HeaderValue| {
         let path = path_at_backend(str::from_utf8(location.as_bytes()).ok()?, host, backend)?;

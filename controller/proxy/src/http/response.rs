@@ -195,7 +195,7 @@ impl ProxyError {
     }
 
     fn page(self, for_key: bool) -> String {
-        // With these errors the request has already waited, so a key's page may reload without a delay.
+        // These errors occur only after the proxy has waited, so a key's status page may reload at once.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController

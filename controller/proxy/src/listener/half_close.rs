@@ -24,9 +24,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Counts the requests on one connection by reference counting: each request holds a clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Requests {
-    /// Each request holds a clone until the head of its response is ready.
+    /// A reference count of the requests whose response head is not ready yet. Each holds a clone.
     pub(crate) unanswered: Arc<()>,
-    /// Each request holds a clone until the end of its response's body.
+    /// A reference count of the requests whose response body has not ended yet. Each holds a clone.
     pub(crate) unfinished: Arc<()>,
     /// Whether the connection must end with a TCP reset unless its response completes, even if the proxy is
     /// killed. Set if the client would take a FIN as confirmation that its write was saved, and when a
@@ -40,7 +40,7 @@ impl Requests {
         Self::any(&self.unfinished)
     }
 
-    /// Returns whether a request holds a clone of `count`. The connection and its service always hold two.
+    /// Returns whether any request holds a clone of `count`, beyond the connection's and its service's two.
     fn any(count: &Arc<()>) -> bool {
         Arc::strong_count(count) > 2
     }
@@ -63,7 +63,7 @@ struct Closed {
     next_check: Pin<Box<Sleep>>,
     /// Whether a response's first byte was sent early, to probe whether the client is still there.
     is_probed: bool,
-    /// Whether hyper has yet to write the probe byte, which must then be skipped.
+    /// Whether to skip the first byte of hyper's next write, as it was already sent to probe the client.
     is_ahead: bool,
 }
 

@@ -50,7 +50,7 @@ impl Route {
         }
         headers.push((BACKEND, header_value(&info.backend_id)));
         headers.push((SECRET, header_value(&info.secret_token)));
-        // Set the header even if empty: a retried request must not keep the previous backend's secret.
+        // Set the header even if empty, to overwrite the previous backend's secret when a request is retried.
         headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
         // A controller of version 0.7 sends no key id, so derive one from the backend id instead.
         let of_backend =

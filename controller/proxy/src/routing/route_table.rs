@@ -127,8 +127,8 @@ pub(crate) struct Routes {
 impl Routes {
     /// Looks `token` up in the cache, and queues any needed query for [`Self::take_questions`].
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
-        // A `Find` lookup may use the route that a `Start` lookup cached. It must not refresh that route,
-        // since repeating the `Start` could start a backend.
+        // Let a lookup that only finds a backend (`Find`) use the route cached by one that may start it
+        // (`Start`). Do not refresh that route, since repeating the `Start` could start a backend.
         if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
             let start = Question { verb: Verb::Start, ..find }.to_string();
             let known = self.known.get(start.as_str());

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::task::TaskTracker;
 
-/// A key may use the reserved last quarter only if it holds less than `1 / SMALL_SHARE_DIVISOR` of all slots.
+/// Once 3/4 of all slots are in use, a key's share is limited to the total divided by this number.
 const SMALL_SHARE_DIVISOR: usize = 64;
 /// A key may hold this many slots even when they are scarce. A browser opens as many connections for a page.
 const SMALL_SHARE_MIN: usize = 6;

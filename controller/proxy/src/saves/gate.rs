@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
-/// A gate that holds less than this always has room, so slow clients cannot block another response.
+/// Bytes that each response may buffer regardless of shared limits, so slow clients cannot block others.
 pub(crate) const ASSURED_BYTES: usize = 64 * 1024;
 const GATE_BYTES_MAX: usize = 4 << 20;
 /// The buffer limit of all gates of one backend. A gate below [`ASSURED_BYTES`] is exempt.

@@ -81,7 +81,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads available pieces into the gate while it has room, and requests their save.
+    /// Buffers the backend's available frames while there is room, and requests a file save to release them.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         while !self.has_ended
             && self.gate.has_room()

@@ -44,7 +44,7 @@ impl<S> HeldStream<S> {
 }
 
 impl<S: AsyncRead + Unpin> HeldStream<S> {
-    /// Reads available bytes into the gate while it has room, and requests their save.
+    /// Buffers the backend's available bytes while there is room, and requests a file save to release them.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let mut space = [MaybeUninit::<u8>::uninit(); PIECE_BYTES_MAX];
         while !self.has_ended && self.gate.has_room() {

@@ -132,7 +132,7 @@ impl Saves {
         Wait { request, task: Some(task), writer: writer.clone(), metrics: self.metrics.clone() }
     }
 
-    /// Returns whether the request of `wait` is still unsent, and so also covers the backend's later writes.
+    /// Returns whether the save request of `wait` is still unsent, so that later writes can share that save.
     pub(crate) fn is_next(&self, wait: &Wait) -> bool {
         let queue = self.queue.lock();
         queue.next.get(&wait.writer).is_some_and(|waits| waits.subscribe().same_channel(&wait.request))

@@ -142,7 +142,7 @@ impl CertificateFacts {
         (!self.stored.is_empty()).then_some(note)
     }
 
-    /// Returns notes on names whose DNS leads to no proxy for some visitors, the cluster's own first.
+    /// Returns notes on names whose DNS leads some visitors to no proxy. The cluster's own names come first.
     fn misdirected(&self) -> Vec<Finding> {
         let mut wrong = Vec::from_iter(self.stored.values().filter(|it| !self.is_abandoned(&it.name)));
         wrong.sort_by_key(|it| !self.own_names.contains(&it.name));
@@ -164,7 +164,7 @@ impl CertificateFacts {
         (!hosts.is_empty()).then(|| note.with_advice(GET_ONE))
     }
 
-    /// Notes proxies that do not serve the cluster's certificates. They may get TLS some other way.
+    /// Returns a note on proxies that do not serve the cluster's certificates. They may get TLS elsewhere.
     fn unfed(&self) -> Option<Finding> {
         let unfed =
             join_first_few(self.proxies.iter().filter(|it| !it.is_fed).map(|it| it.name.clone()), ", ");

@@ -19,9 +19,9 @@ use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::BTreeSet;
 
-/// A delivery failure counts once no request has succeeded for this long.
+/// How long requests to a target must keep failing, with no success, before the failure is reported.
 const LASTING_MS: u64 = 10_000;
-/// A request failure that the cluster's state cannot confirm counts for this long after it last happened.
+/// How long after its last occurrence a request failure is reported, if the state cannot confirm its cause.
 const RECENT_MS: u64 = 30_000;
 /// A backend counts as stuck after this long in one state of its start.
 const STARTING_MS_MAX: u64 = 5 * 60 * 1000;
@@ -47,7 +47,7 @@ impl SuspectPath {
 #[derive(Debug, Default)]
 pub struct VisitEvidence {
     pub keys: Vec<FailingKey>,
-    /// The failing keys, plus keys whose failures are too brief or too old to be reported.
+    /// All keys with failed requests, including those whose failures are too brief or too old to report.
     pub unserved: BTreeSet<OwnedKey>,
     pub suspects: BTreeSet<SuspectPath>,
 }

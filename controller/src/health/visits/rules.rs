@@ -9,7 +9,7 @@ use holdfast_api::delivery::{BlockedPath, OPEN_BACKEND_PORTS};
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use std::collections::BTreeMap;
 
-/// Minimum number of failing keys that makes a problem of the cluster.
+/// Minimum number of failing keys for the health check to report a problem rather than a note.
 const KEYS_MIN: usize = 2;
 /// A template with this many failing keys is a problem even if most keys work. A proxy reports at most 64.
 const KEYS_MAX: usize = 50;
@@ -26,7 +26,7 @@ pub fn judge(members: &[FailedVisits]) -> Health {
         let sum = served.entry(template).or_default();
         *sum = sum.saturating_add(visits.served);
     }
-    // Also compare totals across templates, since each customer may have a template of their own.
+    // Check if at least half of all keys fail, across templates: each customer may have their own template.
     let most_fail = is_half_or_more(keys.len(), served.values().copied().fold(0, usize::saturating_add));
     let mut by_template = BTreeMap::<Option<&str>, Vec<&FailingKey>>::new();
     for key in keys {

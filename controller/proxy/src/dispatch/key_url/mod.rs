@@ -124,7 +124,7 @@ async fn deliver(
         if left().is_zero() {
             return Err(ProxyError::NotReplaced);
         }
-        // Give up beyond `BACKENDS_MAX`. If this backend is terminating, count its replacement already.
+        // Give up if the backends tried, plus this one's replacement if it is ending, exceed `BACKENDS_MAX`.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(ProxyError::Exited);
         }

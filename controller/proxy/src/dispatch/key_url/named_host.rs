@@ -61,7 +61,7 @@ pub(crate) async fn find(
     Ok(found)
 }
 
-/// Refuses a tokenless request to a `LABEL.KEY_DOMAIN` host, unless that is also a key's public host name.
+/// Serves a tokenless request to `LABEL.KEY_DOMAIN` if that is a key's public host name, or else refuses it.
 pub(super) async fn answer_without_token(
     context: RequestContext<'_>,
     parts: Parts,

@@ -86,8 +86,8 @@ pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &
         (header::VARY, HeaderValue::from_static(vary)),
         (header::CONTENT_SECURITY_POLICY, frame_ancestors(allowed)),
     ] {
-        // On a 304, add the value only if the backend sent this header too. Otherwise the proxy's value would
-        // replace the backend's in the browser's cache.
+        // On a 304, append the proxy's value only if the backend sent this header too. Browsers update cached
+        // headers from a 304, so the proxy's value alone would overwrite the backend's.
         if !is_update || headers.contains_key(&name) {
             headers.append(name, value);
         }
