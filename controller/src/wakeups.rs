@@ -157,7 +157,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut topics = self.wakeups.topics.lock();
-        // The count includes this receiver. The lock keeps out new subscribers during the check.
+        // Remove the topic if this is its last receiver. The lock keeps out new subscribers meanwhile.
         if topics.get(&self.topic).is_some_and(|sender| sender.receiver_count() <= 1) {
             topics.remove(&self.topic);
         }

@@ -14,8 +14,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 const BUSY_ENTRIES: usize = 2;
 /// How long a batch waits for the log entries in flight. It is then proposed anyway, so slow commits overlap.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
-/// Maximum items per log entry, unless a single queued value has more. A larger entry would delay later ones.
-/// A smaller one could not renew a thousand individually listed backends in one Raft round.
+/// Maximum items per log entry, unless one queued value alone has more. Larger entries would delay later
+/// ones, and smaller ones would need several Raft rounds to renew a thousand backends listed one by one.
 pub const ITEMS_PER_ENTRY: usize = 1024;
 const QUEUE_MAX: usize = 16 * 1024;
 
@@ -24,7 +24,7 @@ pub type Collector<T> = mpsc::Sender<(T, usize, Duration)>;
 
 pub type Tasks<'a> = (&'a TaskTracker, &'a CancellationToken);
 
-/// Spawns a collector that calls `propose` for each batch. It pauses while `entries_max` are in flight.
+/// Spawns a task that calls `propose` for each batch, with at most `entries_max` proposals in flight.
 pub fn start<T: Send + 'static, F: Future<Output = ()> + Send>(
     (tasks, stopping): Tasks<'_>,
     entries_max: usize,

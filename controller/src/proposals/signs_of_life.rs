@@ -20,7 +20,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(20);
 /// A heartbeat, except a session's first, waits up to `renew_ms` divided by this to be batched. Keep the wait
 /// short: a new backend's first lease counts from its drone's last recorded heartbeat.
 const WAITS_PER_RENEW: u64 = 100;
-/// Longest batching delay of a heartbeat. Short, since a drone with no recent one can lose its name.
+/// Caps a heartbeat's batching delay, since another drone can take the name of a drone that seems silent.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The id of a backend in use, and an optional sender that is dropped once the use is recorded.

@@ -62,7 +62,7 @@ impl FeedPosition {
         let mut names = Vec::new();
         let mut bytes = 0;
         let mut rows = Vec::new();
-        // Start a full listing with the cluster's own names, since all key URLs depend on them.
+        // Send the certificates of the cluster's own names first, since all key URLs depend on them.
         if restarts && let Some(acme) = &settings.acme {
             for name in &acme.names {
                 if let Some((_, pems)) = view.tls_name_with_pems(name)?.filter(|(it, _)| it.revision > 0) {

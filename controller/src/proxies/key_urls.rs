@@ -66,7 +66,7 @@ pub enum Found {
     Pending,
 }
 
-/// The state of a route lookup. It outlives the proxy's retries, so that no failed start is missed.
+/// The state of a route lookup, kept across the proxy's retries so that it counts every failed backend start.
 #[derive(Debug, Default)]
 pub struct Search {
     /// The backends whose starts this lookup has waited for, oldest first.
@@ -283,8 +283,8 @@ fn decide<R: ReadState>(
             return nowhere(NoRoute::Frozen);
         }
         Ok(StartDecision::Free(current)) => {
-            // List the drones on which this version failed, so that they are not retried. List none if the
-            // key can fall back to its previous template version.
+            // Avoid the drones on which this template version failed to start. Avoid none if the key can fall
+            // back to its previous template version.
             let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
             let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();

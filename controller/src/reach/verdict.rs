@@ -29,8 +29,8 @@ impl Voter {
     }
 }
 
-/// Returns a working URL that may be a load balancer, which could reach more voters than the probes saw. If
-/// any member is reachable at its own URL, only a URL at which several members answered qualifies.
+/// Returns a working URL that may be a load balancer, and so may reach more voters than the probes saw. If
+/// any voter is reachable directly, a URL counts as a balancer only if several members answered at it.
 fn balancer<'a>(voters: &[Voter], probes: &'a [UrlProbe]) -> Option<&'a str> {
     let mut working = probes.iter().filter(|probe| probe.problem.is_none());
     let is_one_members =

@@ -155,7 +155,7 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let stored = stored.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?.template;
     check_may_change(&caller, &template, Some(&stored))?;
     check_files_owner(&view, &key, &template)?;
-    // Also check the host's current template, so that a caller cannot replace one that it may not change.
+    // If the key already has this host name, the caller must also be allowed to change its old template.
     if let Some(known) = view.host(&host)?.filter(|it| it.key.as_name() == key.as_name()) {
         let of_known = view.template(&known.template)?.map(|record| record.template);
         check_may_change(&caller, &known.template, of_known.as_ref())?;

@@ -50,7 +50,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Returns the configuration for `--pub-listen`, whose clients have no certificates.
+    /// Returns the TLS configuration for `--pub-listen`, which does not ask for client certificates.
     pub fn public(&self) -> Option<ServerTls> {
         self.without_client_ca.clone().or_else(|| self.api.clone())
     }

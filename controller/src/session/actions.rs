@@ -293,7 +293,7 @@ pub fn message(
                 proxy_secret,
                 visitor_origins,
                 provenance,
-                // Spare the drone reporting activity if the backend has no idle limit: it never gets one.
+                // A backend cannot gain an idle limit later, so the drone need not report its activity.
                 no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
                 ..launch.options().clone()
             };

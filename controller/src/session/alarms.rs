@@ -129,8 +129,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// Returns `alarm` in reply to a backend's read or wait, and marks it as read, which lets the backend
-    /// change it. Do not call this for a change request, whose retry could then end an unread alarm.
+    /// Returns `alarm` for a backend's read or wait, and marks it as read so that the backend may change it.
+    /// Never call this for a change request: a retry could then end an alarm that the backend has not seen.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {

@@ -61,7 +61,7 @@ impl BackendList {
 
     pub fn push(&mut self, page: BackendsPage) -> Result<(), End> {
         if self.has_last_page {
-            // Ignore the page: the drone resends its last page until the list takes effect.
+            // Ignore a duplicate: the drone resends its last page until its backend list has taken effect.
             return Ok(());
         }
         self.backends += page.backends.len();
@@ -78,7 +78,7 @@ impl BackendList {
         Ok(())
     }
 
-    /// Starts to find the ports that proxies use, or to compare the next page, unless either is in flight.
+    /// Starts the next step, unless one is in flight: looking up still-routed ports, or comparing a page.
     pub fn next(
         &mut self,
         drone: &Drone,

@@ -40,7 +40,7 @@ pub fn check(condition: &DroneCondition) -> Result<(), FieldError> {
 pub struct Condition {
     /// The last reported condition, or `None` for a drone that makes no checks.
     latest: Option<DroneCondition>,
-    /// Whether the drone's record may differ from `latest`.
+    /// Whether the drone's recorded condition may differ from `latest`, and so must be compared with it.
     is_due: bool,
     is_in_flight: bool,
     /// Whether the condition was already proposed in this tick of the session's timer.
@@ -60,7 +60,7 @@ impl Condition {
         self.latest.as_ref()?.files_store()
     }
 
-    /// Allows the next proposal. With `compares`, checks the drone's record even without a new report.
+    /// Allows one more proposal. If `compares`, rechecks the recorded condition even without a new report.
     pub fn tick(&mut self, compares: bool) {
         self.has_proposed = false;
         self.is_due |= compares;

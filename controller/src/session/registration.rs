@@ -145,7 +145,7 @@ pub async fn register(
         out: handshake.reach.then(|| out.downgrade()),
     };
     let Origin { asks_ports_at, is_admin, .. } = origin;
-    // Do not resume the old session, or the drone would get spawns before it knows which ports to avoid.
+    // Force a new backend listing, or the drone would get spawns before it learns which ports to avoid.
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
@@ -163,7 +163,7 @@ pub async fn register(
     let data_id = handshake.data_id.clone();
     let is_plane = data_id.is_none();
     let session = ids::session();
-    // List the session locally before its registration commits, so that other controllers' requests find it.
+    // Add the session to the local registry before the commit, so that relayed requests can find it.
     let live = app.sessions.enter(&session);
     let mut early = Vec::new();
     let registered = async {
@@ -261,13 +261,13 @@ async fn propose(
     check_owner(&register)?;
     let mut answer = propose(register.clone()).await.map_err(End::try_other_controller)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
-        // Catch up first, since a stale record could let this drone take a live drone's name.
+        // Apply the log up to the refusal first, or a stale record could give away a live drone's name.
         app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::try_other_controller)?;
         check_owner(&register)?;
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
             (_, None) => false,
-            // Let a restarted drone take its name back at once, or its short leases would expire.
+            // A restarted drone reclaims its name at once, since waiting would let its short leases expire.
             (PriorSession::Elsewhere, Some(old)) => {
                 old.data_id == register.data_id && id.is_some_and(|id| app.closed_sessions.contains(id))
             }

@@ -46,7 +46,7 @@ const TICK_GROUPS: u32 = 20;
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A drone that sends nothing for this long, not even a pong, counts as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// Minimum silent ticks before a drone counts as gone. Time alone would mislead if this controller stalled.
+/// Minimum ticks of silence before a drone counts as gone, so that a stall of this controller does not count.
 const SILENT_TICKS_MIN: u32 = 4;
 /// Minimum ticks, counting the initial one, that a new session delays large spawns to let renewals go first.
 const FIRST_RENEWAL_TICKS: u64 = 3;

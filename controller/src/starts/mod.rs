@@ -99,7 +99,7 @@ pub struct Placer<'a, R: ReadState, F> {
     pub presence: &'a DronePresence<F>,
     /// If given, only drones whose last heartbeat was recorded in this term are chosen.
     pub own_term: Option<u64>,
-    /// Whether a start may wait briefly for its key's final save, so the key can leave a crowded drone.
+    /// Whether a start may wait briefly for the key's files to be saved, so as to move off a crowded drone.
     pub may_wait: bool,
 }
 
@@ -254,7 +254,7 @@ pub fn due_starts<R: ReadState>(
                     starts.push(placed);
                     continue;
                 }
-                // Skip the template's other keys if it has no files: they would find no drone either.
+                // For a template without files, skip its remaining keys: no drone would fit them either.
                 if files.is_none() {
                     break;
                 }

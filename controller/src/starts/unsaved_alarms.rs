@@ -31,7 +31,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Settlement {
     pub key: KeyConfig,
-    /// Set if a running backend must save first: its fencing token, and the log index of the alarm's end.
+    /// Set if a running backend must first save its files: its fencing token and the alarm end's log index.
     pub save: Option<(FencingToken, u64)>,
 }
 

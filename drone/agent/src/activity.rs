@@ -171,7 +171,7 @@ impl Tracker {
         if let Some(watched) = self.backends.get_mut(backend)
             && until_ms > now_ms
         {
-            // Mark it busy now, since an idle termination may arrive before the next poll.
+            // Mark the backend busy now, since an idle termination may arrive before the next poll.
             watched.open = watched.open.max(1);
             self.plan(backend, now_ms);
         }

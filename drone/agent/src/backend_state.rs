@@ -73,7 +73,7 @@ pub enum Observation {
     StartedTooLate,
     /// The backend could not be started, or its guard failed, for this reason.
     Failed(String),
-    /// The backend must be terminated because of this problem, which a new backend of its key will not have.
+    /// The backend must end for this reason, such as unsavable files. Restarting its key fixes the problem.
     Obsolete(String),
     /// The backend's files are too large. It is killed without a grace period, since it would keep writing.
     OutOfRoom(String),
@@ -233,7 +233,7 @@ impl Lifecycle {
                 return self.end(TerminationKind::Soft, TerminationReason::External);
             }
             Observation::SoftDeadline | Observation::EndAsked => {}
-            // After an unrequested exit, the guard's cleanup of remaining processes is not a termination.
+            // If the backend exited by itself, killing its leftover processes is not a termination.
             Observation::Killing if self.exited && self.end.is_none() => {}
             Observation::Killing => {
                 let reason = self.end.map_or(TerminationReason::KeyExpired, |end| end.reason);

@@ -89,7 +89,7 @@ struct Lease {
     ask_at: i64,
     /// The `local_time` of the first and the last renewal request since the deadlines last changed.
     asked: Option<(i64, i64)>,
-    /// The previous value of `asked`. It identifies duplicate responses to the last applied renewal.
+    /// The value of `asked` when the last renewal was applied. Used to recognise duplicate responses.
     answered: Option<(i64, i64)>,
 }
 
@@ -181,7 +181,7 @@ impl LeaseKeeper {
             renew_at > first && hard_terminate_at <= last.saturating_add_unsigned(EXPIRY_MS_MAX)
         };
         if !lease.asked.is_some_and(derived_from) {
-            // Tell a second response to the last applied renewal apart from one that was never requested.
+            // Distinguish a duplicate response to the last renewal from a response that matches no request.
             let repeated = lease.answered.is_some_and(derived_from);
             return if repeated { Renewal::NotLater } else { Renewal::Malformed };
         }
@@ -196,7 +196,7 @@ impl LeaseKeeper {
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
-            // The renewal was requested early, in a batch. Retry once it is due, when it may succeed.
+            // This key was renewed early to join a batch. Retry at `renew_at`, when renewal may be allowed.
             RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
                 lease.ask_at = lease.deadlines.renew_at;
                 None
@@ -228,7 +228,7 @@ impl LeaseKeeper {
         if let Some(lease) = self.leases.get_mut(backend) {
             lease.phase = match (lease.phase, kind) {
                 (Phase::Held | Phase::Ending, TerminationKind::Soft) => Phase::Ending,
-                // No soft termination is needed any more, but the hard deadline still applies.
+                // The backend is already terminating, so stop renewing and await only the hard deadline.
                 (Phase::Held | Phase::Ending | Phase::WindingDown, _) => Phase::Soft,
                 (other, _) => other,
             };
@@ -295,7 +295,7 @@ impl LeaseKeeper {
                     || (begun.contains(&lease.own_ttl_ms) && lease.asked.is_none()))
             {
                 let factor = drawn.get_or_insert_with(&mut jitter).clamp(0.5, 1.0);
-                // Wait beyond the batching window, so that a second call at the same time finds nothing due.
+                // Retry only after the batching window, or another `due` call now would renew it again.
                 let wait_ms = ((lease.retry_ms() as f64 * factor) as i64).max(RENEW_COALESCE_MS + 1);
                 lease.ask_at = now_ms.saturating_add(wait_ms);
                 lease.asked = Some((lease.asked.map_or(now_ms, |(first, _)| first), now_ms));
@@ -324,7 +324,7 @@ impl LeaseKeeper {
     /// Returns the shortest time that any key has from `renew_at` to its soft deadline. `formed` is the
     /// cluster's default lease.
     pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
-        // Two entries suffice: `None` (the default lease) sorts first, and then the shortest custom ttl.
+        // Check only the first two ttls: `None` (the default lease) and the shortest custom one sort first.
         let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));
         leases.map(|lease| lease.soft_terminate_ms.saturating_sub(lease.renew_ms)).min()
     }

@@ -58,7 +58,7 @@ impl Evidence {
             return Proof::Missing;
         }
         if !record.is_container {
-            // Only a PID namespace gives proof, since a process outside one can hide from a scan.
+            // Only a backend in a PID namespace can be proved gone. Other processes can hide from a scan.
             return if record.contained { Proof::InitExited } else { Proof::Missing };
         }
         let note = match &self.container_note {

@@ -46,8 +46,8 @@ impl RenewalWait {
         self.since.get_or_insert(now);
     }
 
-    /// Ends the current wait, and stores its length in `previous_ms`. A response to an older request can make
-    /// the wait seem too short, so `previous_ms` falls by at most the time since the previous response.
+    /// Records a renewal response, and stores how long it took in `previous_ms`. That value drops by at most
+    /// the time since the previous response, since a late reply to an older request can seem too fast.
     pub fn answered(&mut self, now: i64) {
         if let Some(since) = self.since.take() {
             let passed_ms = self.answered_at.replace(now).map_or(u64::MAX, |at| now.abs_diff(at));

@@ -162,7 +162,7 @@ struct Filter {
     namespace: Option<String>,
     key: Option<String>,
     template: Option<String>,
-    /// The caller. Backends that it cannot see do not count towards a page.
+    /// The API caller. Backends that it may not see are skipped, and do not count towards the page size.
     caller: Caller,
 }
 

@@ -80,7 +80,7 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
     Ok(steps)
 }
 
-/// Returns true if anything other than the template that owns the key's files starts the key.
+/// Returns true if the key is also started by something other than the template that owns its files.
 fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) -> Result<bool, StateError> {
     let owner = files.checkpoints.template;
     let mut templates = Vec::new();

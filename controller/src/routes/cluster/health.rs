@@ -51,7 +51,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     };
     let files = async { if own.key_store_only { None } else { app.copies.status().await } };
     let (others, point, files) = tokio::join!(others, Box::pin(confirmed), files);
-    // Keep reports without a cluster id, which come from members that have just joined.
+    // Drop reports from other clusters. Keep those without a cluster id, from members that just joined.
     let others = others
         .into_iter()
         .flatten()

@@ -179,7 +179,7 @@ pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo
             .map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail }),
         superseded_by: point.view.successors()?.superseded_by,
         other_clusters: app.store.other_clusters().into_iter().map(other_cluster).collect(),
-        // Ignore read errors, so that a damaged record cannot hide the members. The health check reports it.
+        // Ignore read errors, so that the members are still listed. The health check reports damaged records.
         key_store_only: !has_domain && has_platform(&point.view, point.now_ms).is_ok_and(|has| !has),
         disk_warning: app.store.disk_warning(),
     })

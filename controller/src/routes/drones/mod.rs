@@ -59,7 +59,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand, stores: &KnownStores)
             plane_version: drone.session.version,
             plane_hash: drone.session.git_hash,
             controller: App::controller_name(drone.session.controller),
-            // Use the age of the drone's heartbeat here, since controllers record none of their own.
+            // Controllers record no heartbeats of their own, so report the age of the drone's instead.
             controller_heartbeat_age: age_s,
         },
     }
@@ -267,7 +267,7 @@ pub async fn drain(
     let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
     let answer = app.propose(command, write.idempotency).await?;
     let Drained { updated, remaining } = answer.outcome.reply()?;
-    // Count unsaved keys after the backends, so that a backend that ends in between counts as unsaved.
+    // Count keys with unsaved files after the backends, so that a backend ending in between is not missed.
     let point = app.read_back().await?;
     let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
         Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
@@ -316,7 +316,7 @@ async fn declare_lost(
         }
     };
     silence::confirm(app, &cluster, &drone, &incarnation, write.idempotency.as_ref()).await?;
-    // Send the idempotency key only with the first proposal, so that a retry replays it and then continues.
+    // Only the first proposal has the idempotency key: a retried request replays it and runs the rest anew.
     let mut idempotency = write.idempotency;
     let mut any_updated = false;
     let mut any_replayed = false;

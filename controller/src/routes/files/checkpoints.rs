@@ -154,7 +154,7 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let drones = StoreDrones::of(&app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
     let chosen = choice.find(&app, &from, &drones).await?;
     let record = record_of(&app, &from).await?;
-    // Check access again, since another template may have started the key during the save.
+    // Recheck access to the source key: another template may have started it while its files were saved.
     check_template(&app.store.local().view, &caller, &from, record.checkpoints.template.as_deref())?;
     // Ask the store for the last save if the key's record predates a take-over, and so may be outdated.
     let last = match chosen {

@@ -97,8 +97,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// Returns the key's store, or else the `named` store or the only one. Also returns all connected drones that
-/// use any store.
+/// Finds the file store to use: the one with `key`'s files, or else `named`, or else the only store. Also
+/// returns all connected drones that use any store.
 pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
@@ -193,11 +193,11 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
         Ok(Some(Ok(_))) => {
             let after = info(&app.read_back().await?, key)?;
-            // A stopped key must be `Saved` by now. It may not be, if a new start cancelled its final save.
+            // A stopped key's save is complete only in state `Saved`: a new start may have cancelled it.
             let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
             Ok((after, is_complete))
         }
-        // On a timeout, fail for a running key, whose state would not show that the save is unfinished.
+        // On a timeout, return an error for a running key, since `Running` would hide the unfinished save.
         Err(_) => match info(&app.read_back().await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
@@ -239,7 +239,7 @@ async fn replace_by_drone(
             return info(&app.read_back().await?, key);
         }
         let save = match choice {
-            // The drone checks that the save exists.
+            // Pass the id on unchecked, since the drone verifies that the save exists.
             SaveChoice::Id(id) => Some(id),
             choice => choice.find(&app, &key, &store_drones).await?,
         };
@@ -294,7 +294,7 @@ async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<
     }))
 }
 
-/// Stops and locks the key in a task, which can unblock the key's starts even if the client disconnects.
+/// Stops and locks the key in a detached task, so that a client's disconnect cannot leave its starts blocked.
 async fn stop_and_reserve(
     app: App,
     caller: Caller,
@@ -331,7 +331,7 @@ async fn take_over(
     write: Write,
 ) -> Result<Json<FilesStoreInfo>, Failure> {
     let TakeOver { store: named } = write.optional_json()?;
-    // Take over an unrecorded built-in store first, as in a newly formed cluster. This needs no drone.
+    // If the built-in store has no record yet, as in a new cluster, take it over first, without a drone.
     let is_unknown = app.read(Consistency::Linearizable).await?.view.files_store(CLUSTER_STORE)?.is_none();
     if is_unknown && named.as_deref() == Some(CLUSTER_STORE) {
         take_over_built_in(&app, &query).await?;

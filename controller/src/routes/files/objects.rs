@@ -164,7 +164,7 @@ async fn get(
 ) -> Result<Response, Failure> {
     let (folder, name) = object(&caller, &query)?;
     let mut range = range(&query)?;
-    // Shrink the range if the object is small, as most manifests are, so that it needs no download permit.
+    // For a small object, such as most manifests, narrow the range so that the read needs no bulk permit.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
         && found.size <= SMALL_BYTES_MAX as u64

@@ -138,7 +138,7 @@ async fn start_once(app: &App, drone: &DroneRecord, start: ExecQuery) -> Option<
     }
     let lookup = RelayedJob::new(drone, lookup, LOOKUP_TIMEOUT);
     let found = async {
-        // Keep polling, since a command that is still starting is not found yet.
+        // Poll until the drone knows the command, which it does not while the command is still starting.
         while !matches!(lookup.run(&app.store, &app.sessions).await, Some(Ok(_))) {
             sleep(LOOKUP_PAUSE).await;
         }
@@ -150,7 +150,7 @@ fn unexpected_reply() -> Failure {
     Failure::internal("the drone's response does not fit the request")
 }
 
-/// Waits until the backend is recorded as ready. Before that, a command's writes could be rolled back.
+/// Waits until the backend is recorded as ready, since an earlier file write could be rolled back.
 async fn wait_until_ready(app: &App, id: &str) -> Result<BackendRecord, Failure> {
     let mut subscription = app.wakeups.subscribe(Topic::Backend(id.to_owned()));
     let deadline = Instant::now() + READY_TIMEOUT;

@@ -334,7 +334,7 @@ async fn status(
         let kept = view.key_rules(key.as_name())?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, key.as_name())?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
-        // Check access to the key's holder, last backend, alarm and template, since its status may name each.
+        // The status may name the key's holder, last backend, alarm and template, so check access to each.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
         let of_last = rows.first().map(|(_, last)| last.template_name());
         let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));

@@ -107,8 +107,8 @@ async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated
     let connector = caller.token().filter(|token| token.grant.role != AccessRole::Admin);
     let issuer = connector.map(|token| issuer_id(&token.digest).to_owned());
     let view = app.read(Consistency::Linearizable).await?.view;
-    // Refuse if the key's backend has a static token, which cannot be revoked. Skip this check for a caller
-    // restricted to templates, which may not learn of that backend.
+    // Refuse the revocation if the key's backend has a static token, which cannot be revoked. Skip this for a
+    // caller restricted to templates, since the error would reveal a backend that it may not see.
     if caller.may_use(None)
         && let Some(id) = view.key(key)?.as_ref().and_then(KeyRecord::backend_id)
         && view

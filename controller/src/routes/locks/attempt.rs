@@ -119,7 +119,7 @@ impl Attempt {
                         app.metrics.committed(command_kind(&command), at.elapsed());
                         return Ok(ClaimAnswer { answer, asked: at });
                     }
-                    // The leader was replaced before it appended the claim.
+                    // The leader changed before it appended the lock request, so propose it again below.
                     Err(ProposeError::NoLeader) => {}
                     Err(error) => return Err(error.into()),
                 }

@@ -148,7 +148,7 @@ async fn forward(
             sleep(FORWARD_AGAIN_AFTER).await;
         }
     };
-    // Keep the `Join` in flight while leaving, since cancelling it may close the shared connection.
+    // Keep awaiting the `Join` while sending `Leave`: cancelling it may close the shared peer connection.
     let reply = tokio::select! {
         biased;
         reply = ask(WaitMessage::Join(Box::new(join)), wait.deadline - sent + RESPONSE_WITHIN) => reply,

@@ -206,7 +206,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 
 /// Returns true if a request should try to acquire the lock once before it queues behind other waiters.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // A follower may not know of a release yet, so there a request that cannot queue always tries.
+    // On a follower, always try a request that cannot queue: the local state may lack the key's release.
     let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
     is_unsure || (app.turns.count(key.as_name()) == 0 && !looks_held(app, key))
 }
@@ -232,7 +232,7 @@ async fn take_lock(
             return Err(Failure::would_wait());
         };
         let result = match answer.outcome.reply()? {
-            // Renew the lock if a retry got a replayed grant, which may be about to expire or be withdrawn.
+            // A grant replayed to a retried request may soon expire or be withdrawn, so renew the lock.
             Ok(Grant { token, .. }) if answer.replayed => {
                 let KeyConfig { namespace, name, .. } = attempt.key.clone();
                 let held = LockToken { namespace, name, token };
@@ -262,10 +262,9 @@ async fn take_lock(
     }
 }
 
-/// Builds the lease to return to a program whose request was queued for `waited`.
-///
-/// The program counts from when it sent the request, so the wait is added to each deadline, less a tenth for
-/// two clocks that are 5 % off in opposite directions.
+/// Builds the lease for a lock request that was queued for `waited`. The client counts deadlines from when it
+/// sent the request, so the wait is added to each. Only 90 % of it is added, because the two clocks may each
+/// drift by 5 % in opposite directions.
 pub fn granted(token: FencingToken, lease: &LeaseConfig, waited: Duration) -> LockLease {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
     LockLease {

@@ -58,8 +58,8 @@ pub async fn wait_here(
     let ticket = app.turns.join(&key, wait.began_us());
     let mut freed = app.wakeups.subscribe(Topic::key(key.as_name()));
     let mut until = pin!(until);
-    // After a refusal, wait for a change of the key before retrying. A kept-running key looks free between
-    // two of its backends, but cannot be locked.
+    // After a refusal, wait for the key to change before retrying. Otherwise this loop would spin on a key
+    // with a keep-running rule, which looks free between two backends but cannot be locked.
     let mut was_refused = false;
     loop {
         ticket.offer(attempt.offer());

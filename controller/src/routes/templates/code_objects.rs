@@ -34,7 +34,7 @@ use utoipa::PartialSchema;
 static TRANSFERS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 4));
 
 pub fn routes() -> Vec<Route> {
-    // Accept the key's name and namespace, which the command line's store client always sends.
+    // Document `name` and `namespace` as ignored parameters, since the CLI's store client always sends them.
     let of_code = |operation: Operation| {
         let about = "Not read, since the path determines the key.";
         let operation = operation.of_template().refuses(503, UNAVAILABLE);

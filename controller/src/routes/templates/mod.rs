@@ -130,8 +130,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
     Ok((template, code.map_or(unset_code, WantedCode::Save)))
 }
 
-/// Refuses a key domain under a cluster's name, where Plane's proxies serve any backend's `/TOKEN/` URL.
-/// Names below `localhost` are exempt, so that Holdfast can be tried without setting up DNS.
+/// Refuses a key domain at or under a cluster's host name, since Plane's proxies serve any backend's
+/// `/TOKEN/` URL there. Names below `localhost` are exempt, so that Holdfast can be tried without DNS.
 fn check_not_under_cluster(domain: &str, cluster: &str) -> Result<(), Failure> {
     let domain = host_name(domain);
     let host = host_name(cluster);

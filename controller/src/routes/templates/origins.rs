@@ -56,7 +56,7 @@ fn within<'a>(
     })
 }
 
-/// Refuses an allowed origin of template `name` under `key_domain`, on any port, since a proxy may use any.
+/// Fails if the template allows an origin under `key_domain`. Ports are ignored, since a proxy may use any.
 pub fn check_domain(name: &str, template: &Template, key_domain: &str) -> Result<(), Failure> {
     let domain = host_name(key_domain);
     let found = within(template, &domain).find(|(_, host, _)| host != "localhost");

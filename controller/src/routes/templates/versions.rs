@@ -227,7 +227,7 @@ async fn roll_back(
     let view = app.read(Consistency::Linearizable).await?.view;
     let current = view.template(&name)?.map_or(0, |record| record.version);
     let to = to.or(previous(&view.template_versions(&name)?, current));
-    // With `spare_keys`, keys that have files stay on their versions, so they need no check.
+    // Check that keys with files can run the target version, unless `spare_keys` leaves them on their own.
     if !spare_keys && let Some(target) = view.template_version(&name, to.unwrap_or(0))? {
         check_files_remain(&view, &name, &target.template)?;
     }
@@ -247,7 +247,7 @@ async fn roll_back(
         }
         Err(refusal) => return Err(refusal.into()),
     };
-    // Read the version that the rollback stored. A retried request may have computed another target, `to`.
+    // Respond with the version that the rollback stored, not `to`, which may differ on a retried request.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
     let (_, TemplateVersion { template, .. }) =
         versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;

@@ -81,7 +81,7 @@ impl Agent {
         let Some(kind) = kind else {
             warn!(backend = id, "cannot persist the termination: acknowledging it once it is carried out");
             if self.stopping.is_some() {
-                // Send SIGTERM at once: the request is not on disk, so the next drone would not send it.
+                // Send SIGTERM now: the termination is not on disk, so a restarted drone would not send it.
                 self.finish_drain(id, now);
             }
             return;

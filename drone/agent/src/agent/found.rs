@@ -266,7 +266,7 @@ impl Agent {
         if let (Some(TerminationKind::Soft), Some(latest)) = (news, noted_signal_at) {
             self.begin_drain(id, latest, now);
         }
-        // Give a full grace period even if the stored one has passed: the backend has had no signal yet.
+        // Give a full grace period even if the stored one is over, since the backend has had no SIGTERM yet.
         let kill_at = noted_kill_at.unwrap_or(i64::MIN).max(self.grace_until(id, now));
         self.carry_out(id, Changes { states, end: news }, kill_at, now);
         if let Some(kind) = desired.end {

@@ -44,7 +44,6 @@ pub enum Input {
     GuardEnded { backend: String },
     /// The result of [`Effect::EndLeft`], which kills a backend's guard and remaining processes.
     LeftEnded { backend: String, left: Left },
-    /// An observation from a backend's runtime or probes.
     Observed { backend: String, observation: Observation },
     /// A backend has failed its liveness check.
     NotLive { backend: String, problem: String },
@@ -71,8 +70,8 @@ pub enum CreateFailure {
     /// No port was free, or the disk failed.
     Failed {
         problem: String,
-        /// True if the backend's directory may exist despite the failure. There is then no retry, which would
-        /// take that directory for an earlier drone process's.
+        /// True if the backend's directory may exist despite the failure. The creation is then not retried,
+        /// since a retry would mistake that directory for one left by an earlier drone process.
         left: bool,
     },
 }

@@ -92,7 +92,7 @@ struct Stopping {
     over_at: Option<i64>,
 }
 
-/// The id of the cluster whose keys the backends hold.
+/// Tracks which cluster this drone belongs to, and any move to another cluster.
 #[derive(Debug, Default)]
 struct Cluster {
     /// The cluster id that is stored on disk.
@@ -555,7 +555,7 @@ impl Agent {
         self.finish_move(now);
     }
 
-    /// Stops supervising a backend and renewing its key. `phase` is one in which it is not alive.
+    /// Stops supervising a backend and renewing its key, and moves it to `phase`, which must not be live.
     fn release(&mut self, id: &str, phase: Phase) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.phase = phase;

@@ -27,8 +27,8 @@ pub(super) struct PendingReload {
 }
 
 impl PendingReload {
-    /// Returns true if a new spawn should be ignored, so that it is resent after the reload. Without this, a
-    /// busy drone would never get to reload. Spawns are accepted while a slow start delays the reload anyway.
+    /// Returns true if a new spawn should be left for the controller to resend after the reload, so that new
+    /// starts cannot postpone it forever. Returns false while a slow start delays the reload anyway.
     pub(super) fn defers(&self, soft_terminate_at: i64, now: i64) -> bool {
         soft_terminate_at.saturating_sub(now) > DEFERRED_LEASE_MS_MIN
             && self.starts.values().all(|since| now - since < QUICK_START_MS)

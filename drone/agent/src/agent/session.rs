@@ -17,7 +17,7 @@ const READ_MS_MAX: i64 = 2_000;
 /// Progress in sending the backend list to the controller. Sessions are reliable, so no page is resent.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// The last backend that was listed and acknowledged.
+    /// The cursor for the next page: the last backend id of the pages acknowledged so far.
     after: Option<String>,
     page: Option<Page>,
 }
@@ -30,8 +30,8 @@ struct Page {
 }
 
 impl Agent {
-    /// Returns a digest of the backend list, with which a new session can skip sending the list. Returns
-    /// `None` while the drone accepts no spawns, since a controller sends spawns once a digest matches.
+    /// Returns a digest of the backend list, which lets a new session skip sending the list. Returns `None`
+    /// while the drone accepts no spawns, since a matching digest makes the controller send spawns at once.
     pub fn backends_digest(&self) -> Option<BackendsDigest> {
         (self.stopping.is_none() && self.takes_actions()).then_some(self.digest)
     }
@@ -99,7 +99,7 @@ impl Agent {
                 self.finish_move(now);
             }
             (Some(id), None) => self.keep_cluster_id(id),
-            // This is the stored cluster, so cancel any switch to another. Kills in progress continue.
+            // The controller's cluster id is the stored one, so cancel any move. Kills already begun go on.
             (Some(_), Some(_)) => self.cluster.moving_to = None,
             (None, _) => {}
         }
@@ -147,7 +147,7 @@ impl Agent {
         }
     }
 
-    /// Returns false during a cluster change or while the outbox is full. Actions ignored then are resent.
+    /// Returns false during a cluster change or while the outbox is full. Controllers resend ignored actions.
     pub(super) fn takes_actions(&self) -> bool {
         self.cluster.moving_to.is_none() && self.cluster.keeping.is_none() && !self.outbox.is_full()
     }
@@ -173,7 +173,7 @@ impl Agent {
                 self.activity.acknowledged(activity_id, &again, now);
             }
             MessageToDrone::AckBackends {} => self.page_acknowledged(),
-            // The event loop and the session handle these messages themselves.
+            // The drone's event loop and its session handle these messages outside the agent.
             MessageToDrone::ReadLogs(_)
             | MessageToDrone::RoutedPorts(_)
             | MessageToDrone::FilesReply(_)

@@ -43,9 +43,9 @@ impl Agent {
                         backend.spawn_acks.push(action_id);
                     }
                 }
-                // Do not acknowledge the spawn: it is unknown whether it started the backend found on disk.
+                // Do not acknowledge the spawn: the backend found on disk may or may not stem from it.
                 Phase::Unread | Phase::Unreported => {}
-                // Leave the spawn for the `terminated` report to acknowledge, since only that frees the key.
+                // Send no acknowledgement. The `terminated` report serves as one, and also frees the key.
                 Phase::Over => {}
                 Phase::Ending if backend.lifecycle.is_none() => {}
                 _ => self.acknowledge(action_id),
@@ -53,7 +53,7 @@ impl Agent {
             return;
         }
         if self.stopping.is_some() {
-            // Let the spawn be resent or expire. Do not refuse it: the next drone would not know of that.
+            // Let the spawn be resent or expire. A refusal would be forgotten when this drone restarts.
             debug!(backend = id, "spawn ignored: this drone is stopping");
             return;
         }
@@ -218,7 +218,7 @@ impl Agent {
                     backend = id,
                     "not started: duplicate spawn, since the backend's directory or guard exists"
                 );
-                // Acknowledge the spawn but report nothing: the first backend's end is reported or unknown.
+                // Acknowledge the duplicate without a report: the original's end is reported or unknown.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }

@@ -203,12 +203,12 @@ impl WorkingCopyClose {
         self.emit(effects, ClosePhase::PlanSave(review.logged))
     }
 
-    /// Closes the files without a new save, since the working copy equals the last save or does not exist.
+    /// Marks the key's files as closed without saving, since the copy equals the last save or is absent.
     fn close_unused(&mut self, copy: &WorkingCopy, review: Review, has_copy: bool) -> NextEffects<()> {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
-        // A files record restored from a backup may lack a later save that the store has. Commit that save.
+        // After a cluster restore, the store may have a later save than the files record. Commit that save.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
         if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));

@@ -37,7 +37,7 @@ pub enum FilesEffect {
     FindBackend(String),
     /// Checks whether a write of the last backend may still be in flight, unless that is already known.
     CheckStrayWriters,
-    /// Counts a setback: a backend started before the key's pending save was done, unless it is uploading.
+    /// Counts that a backend started before the key's pending save was done, unless an upload is running.
     CountSetback,
     /// Forgets any pending save and its upload, and deletes the working copy or sets it aside.
     GiveUp {

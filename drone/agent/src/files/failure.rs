@@ -24,7 +24,7 @@ pub enum Failure {
         "its files cannot be saved any more, since their store was taken over or the key has gone on without it"
     )]
     Outdated,
-    /// The operation must wait for something else, and nothing is at fault.
+    /// The operation cannot proceed yet, for example because the key's backend still runs. This is no fault.
     #[error("{0}")]
     NotYet(&'static str),
     #[error(transparent)]

@@ -25,7 +25,7 @@ pub struct WorkingCopyMeta {
     pub limits: KeyLimits,
     #[serde(default)]
     version: u32,
-    /// A time after the working copy's last write. A file system sync that begins later makes it durable.
+    /// A time after the copy's last write. Any file system sync that begins later makes the copy durable.
     #[serde(skip)]
     pub unsynced_since: Option<Instant>,
 }
@@ -88,7 +88,7 @@ impl WorkingCopyMeta {
         }
     }
 
-    /// Records a successful file system sync that started at `began`. Returns true if the note has changed.
+    /// Marks the copy as synced if a finished sync `began` after its last write. Returns true if it did so.
     pub fn cover_by_sync(&mut self, began: Instant) -> bool {
         let is_covered = self.unsynced_since.take_if(|since| *since < began).is_some();
         self.facts.is_synced |= is_covered;

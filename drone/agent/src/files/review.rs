@@ -40,7 +40,7 @@ impl Review {
         self.logged.record.is_open_at(&copy.boot.data_id)
     }
 
-    /// Returns the key's last save if it is newer than the files record, as after a restored backup.
+    /// Returns the store's last save if the files record lags behind it, as after a restore of the cluster.
     pub(super) fn outdating_head(&self) -> Option<Save> {
         self.head.filter(|head| head.outdates(self.logged.record.generation))
     }

@@ -64,13 +64,13 @@ impl DiskSpace {
         AMOUNTS.map(|amount| amount(self.free) < amount(self.critical()))
     }
 
-    /// Returns the least growth of a directory for which its backend is stopped when the disk is nearly full.
+    /// Returns the loss of free space that triggers a check for a key to stop when the disk is nearly full.
     fn step(&self) -> Usage {
         self.reserve.map(|reserve| reserve / 32)
     }
 
     /// Returns the space that downloads may use if `cached` is evicted: at least a quarter of the free space.
-    /// They may use most of the reserve, so that a key stopped for its size can restart to clean up.
+    /// That includes most of the reserve, so that a key stopped for its size can restart and clean up.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
@@ -129,7 +129,7 @@ impl DiskTrend {
         }
     }
 
-    /// Returns true if all keys are due to be measured. Then call [`Self::end_round`] with the same `space`.
+    /// Returns true if all keys' sizes are due to be measured. If so, call [`Self::end_round`] with `space`.
     pub fn begin_round(&mut self, space: DiskSpace) -> bool {
         let is_first = self.next_round == Usage::default();
         let is_due =
@@ -188,7 +188,7 @@ pub struct KeyUsage {
     clean_up: Option<(Usage, Instant)>,
     /// The directory's size from which its growth is counted when the disk fills up.
     at_baseline: Option<Usage>,
-    /// [`DiskTrend::consumed`] before the last measurement.
+    /// The value of [`DiskTrend::consumed`] before this directory was last measured.
     consumed_then: Usage,
     /// The next measurement happens between `not_before` and `due`.
     not_before: Instant,

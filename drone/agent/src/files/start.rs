@@ -45,7 +45,7 @@ enum StartPhase {
     Verify(Review),
     Judge(Review),
     Fetch(Review, Result<Option<WorkingCopyVerdict>>),
-    /// Mark the files as open in the Raft log. The flag means that this drone's unsaved copy is resumed.
+    /// Mark the files as open in the Raft log. The flag is set if the backend resumes an unsaved local copy.
     Open(Review, bool),
     CheckVerdict(Review),
     OpenNote(Box<Logged>),
@@ -61,7 +61,7 @@ impl StartPhase {
     fn repeated_from(&self) -> Option<Self> {
         match self {
             Self::Vacate => Some(Self::FindBackend),
-            // A retry reuses a downloaded copy, which is up to date unless another save was committed.
+            // Restart from `Read`. Any downloaded copy is reused, unless a newer save has been committed.
             Self::FindHead | Self::Compare(_) | Self::Verify(_) | Self::Judge(_) => Some(Self::Read),
             Self::Fetch(..) | Self::Open(..) | Self::CheckVerdict(_) => Some(Self::Read),
             Self::NoteMarker(prepared, save) => Some(Self::CommitMarker(*prepared, *save)),

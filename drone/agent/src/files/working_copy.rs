@@ -72,7 +72,7 @@ pub struct WorkingCopy {
     pub(super) closed_head: Option<Save>,
     /// The last final save failed because of this machine's disk, not the store.
     pub(super) has_disk_failed: bool,
-    /// The key's newest save in a taken-over store is damaged, and must be replaced before a start.
+    /// The key's newest save in a taken-over store is damaged. The key cannot start until it is replaced.
     pub(super) awaits_operator: bool,
 }
 
@@ -208,7 +208,7 @@ impl WorkingCopy {
         self.compared_at.is_none_or(|at| now - at >= COMPARE_INTERVAL)
     }
 
-    /// Returns true if this state holds no information that a fresh one would lack.
+    /// Returns true if this entry can be dropped, because it holds nothing that a new one would lack.
     pub fn may_be_forgotten(&self, now: Instant) -> bool {
         self.note.is_none()
             && !self.is_open()
@@ -217,7 +217,7 @@ impl WorkingCopy {
 
     /// Returns true if a cluster that takes over the store must wait for this drone to report unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
-        // A closed copy counts if `may_be_open`, since a start from an earlier epoch may be opening it.
+        // Wait for a closed copy too if `may_be_open`: a start from an earlier epoch may be opening it.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
     }
 

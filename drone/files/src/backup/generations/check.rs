@@ -61,7 +61,7 @@ impl KeyStore {
             }
         }
         if read.repaired_objects > 0 {
-            // Recheck the damaged saves: an object repaired for one save may hold an earlier one's listing.
+            // Recheck the damaged saves: a repaired object may hold the file listing of an earlier save.
             for id in Vec::from_iter(read.damage.keys().copied()) {
                 if finding(self.read_in_full(id, source, &mut read).await)?.is_ok() {
                     read.damage.remove(&id);

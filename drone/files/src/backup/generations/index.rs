@@ -39,7 +39,7 @@ pub(super) struct GenerationIndex {
     /// The backup's own clock: the sum of the cluster time that has passed between runs. The ages of
     /// generations are measured on it, since a wall clock may be wrong.
     pub clock_ms: u64,
-    /// The cluster id and the cluster time of the last run.
+    /// The cluster's id and time at the last backup run, from which the next run advances `clock_ms`.
     cluster: (String, u64),
     /// When the backups of the controllers were last checked, by `clock_ms`.
     pub controllers_checked_ms: u64,
@@ -84,7 +84,7 @@ impl GenerationIndex {
             };
             let [is_hourly, is_daily] = [HOUR_MS, DAY_MS].map(&mut is_last_of);
             let Some(superseded_ms) = it.superseded_ms else { return true };
-            // Keep the last good earlier generation, since this run may yet find the new one damaged.
+            // Keep the newest good older generation too, since this run may yet find the new one damaged.
             let is_last_good = is_last_of(u64::MAX);
             let age_ms = self.clock_ms.saturating_sub(superseded_ms);
             let is_scheduled = age_ms < HOUR_MS || (is_hourly && age_ms < DAY_MS) || is_daily;

@@ -16,7 +16,7 @@ pub(super) struct RunStamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SaveHold {
-    /// Kept for the backup's whole retention period after this time, by the backup's own clock.
+    /// Keep the save for one retention period from this time, which is on the backup's own clock.
     Since(u64),
     /// Kept until the key is deleted, because a restored cluster continued without this save.
     SetAside,
@@ -105,7 +105,7 @@ impl KeptSaves {
         for kept in &mut self.saves {
             let is_deleted = deletion.is_some_and(|deletion| kept.save.id < deletion.id);
             if is_deleted && (kept.until.is_none() || kept.is_set_aside()) {
-                // Keep the save beyond its generations, so that the key's deletion can still be undone.
+                // Keep the save even after its generations expire, so that the key's deletion can be undone.
                 kept.hold = Some(SaveHold::Since(now.clock_ms));
                 kept.until.get_or_insert(now.generation);
             } else if kept.is_head() {
@@ -118,8 +118,8 @@ impl KeptSaves {
         self.saves.push(KeptSave::new(save, None, hold, now));
     }
 
-    /// Records the key's checkpoints. One that vanishes across a restore of the cluster is kept, since the
-    /// restore may have lost it.
+    /// Records the key's checkpoints. If a checkpoint has vanished and the cluster was restored meanwhile,
+    /// its save is kept, since the restore may have lost it.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };

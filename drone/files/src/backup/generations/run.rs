@@ -171,7 +171,7 @@ impl<'a> BackupRun<'a> {
             }
         }
         match self.backup.store_index().await {
-            // The target may be full. Continue, and write the index again after deleting expired saves.
+            // The index write failed, perhaps for lack of space. Delete expired saves, and then retry it.
             Err(FilesError::Store(_)) => self.backup.check_unchanged().await?,
             stored => stored?,
         }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 /// A backup's index is stored twice, since it cannot be repaired from the store that is backed up.
 const INDEX_COPIES: [u64; 2] = [1, 2];
 
-/// Lists the stored copies of the index, in ascending order. Ignores other objects, so none is deleted.
+/// Lists the index's stored copies in ascending order. Omits other objects, so that cleanup spares them.
 async fn list_indexes(store: &Store) -> Result<Vec<(u64, u64)>> {
     let mut names = store.numbered_objects(&Folder::Generations).await?;
     names.retain(|(_, copy)| INDEX_COPIES.contains(copy));
@@ -116,7 +116,7 @@ impl Backup {
                 (Ok(manifest), _) => kept.advance(manifest.save, &manifest.earlier, hold, now),
                 (Err(_), Some(deletion)) => kept.advance(deletion, &[], hold, now),
                 (Err(why), None) if known.is_none() => kept.unreadable = Some((id, why)),
-                // Skip this incomplete save: an unfinished backup run copied its manifest only for its data.
+                // Skip an incomplete save: an unfinished run copied its manifest just for the data in it.
                 (Err(_), None) => {}
             }
         }
