@@ -71,7 +71,7 @@ fn try_operations(scratch: &Path, uses: &[DirectoryUse]) -> Step<()> {
             DirectoryUse::Controller => {
                 step("lock a file", fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive))?;
                 match link() {
-                    // Tolerate these two errors: on them, and no others, RocksDB copies a file instead.
+                    // Tolerate `ENOTSUP` and `EXDEV`, the only errors on which RocksDB falls back to a copy.
                     Err(error)
                         if matches!(Errno::from_io_error(&error), Some(Errno::NOTSUP | Errno::XDEV)) => {}
                     linked => step("make a hard link, which a controller's snapshots need,", linked)?,

@@ -11,7 +11,7 @@ const RING: &str = "anon_inode:[io_uring]";
 
 /// Checks one process. `task` is a thread's directory below `/proc/PID`, and `maps` is its mappings.
 pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result<bool> {
-    // Any AIO context counts: it implies direct I/O, and the descriptor may have been closed since.
+    // Assume a direct write if an AIO context is mapped, since the write may outlive its descriptor.
     if maps.contains(" /[aio]") {
         return Ok(true);
     }
@@ -53,7 +53,7 @@ fn is_direct_writer(fdinfo: &str) -> bool {
 /// Returns true if an io_uring has no pending requests and no registered files, as is usual with libuv.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
-    // A multishot poll completes many times, so equal submission and completion counts could hide a write.
+    // A ring with polls is never idle: a multishot poll's extra completions could mask a pending write.
     let has_polls = fdinfo.contains("PollList:\n ");
     !has_polls
         && submitted.is_some()

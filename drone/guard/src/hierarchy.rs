@@ -16,11 +16,11 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The parent cgroup of all backends. systemd cannot disable a cgroup controller that this cgroup uses.
+/// The parent cgroup of all backends. While it uses a controller, systemd cannot disable that in ancestors.
 const SHARED_PARENT: &str = "holdfast-backends";
 /// The cgroup in which systemd runs a delegated unit's `ExecReload=`. It must be threaded, like its siblings,
-/// but systemd removes it at a restart if it is empty. So the backends' threaded cgroups go inside it. It
-/// then stays, and stays threaded, as long as they run, whichever version of the drone starts next.
+/// but a restart removes it if it is empty. Placing the backends' threaded cgroups inside it keeps it alive
+/// and threaded while they run, whichever version of the drone starts next.
 const CONTROL: &str = ".control";
 const FREEZER_PARENT: &str = "holdfast-freezer";
 /// How often to try creating a cgroup, since an exiting guard may remove the empty parent meanwhile.

@@ -42,7 +42,7 @@ pub(super) struct Isolation {
     mount_base: Option<CString>,
     mount: Option<VisibleDir>,
     socket_dir: Option<VisibleDir>,
-    /// A second mount of the key's files, at the path that is the same on every drone.
+    /// A second mount of the key's files, at `Arm::files_at`, a path that is the same on every drone.
     files_again: Option<VisibleDir>,
     code: Option<VisibleDir>,
 }

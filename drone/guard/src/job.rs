@@ -107,8 +107,8 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // Starts a PID namespace's init. A failure is final, since `unshare` cannot be undone. Inside,
-            // the command gets the guard's PID, so that `/tmp/file.$$` differs between concurrent commands.
+            // Starts a PID namespace's init. No fallback follows a failure, since `unshare` cannot be undone.
+            // The command gets the guard's PID number, so that `/tmp/file.$$` differs between commands.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
@@ -159,7 +159,7 @@ impl Job {
             if let Some(limits) = &arm.limits {
                 limits.enter_as_command();
             }
-            // If the guard dies before it has contained this process, the read fails and no command runs.
+            // Wait on the pipe until the guard has contained this child. If the guard dies, the read fails.
             let bound = prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
             let prepared = bound
                 .and_then(|()| wait.read_exact(&mut [0]))

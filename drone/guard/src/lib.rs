@@ -132,8 +132,8 @@ pub const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub enum Streams {
     /// Input is empty, and output goes to [`Arm::log`].
     Logged,
-    /// The command inherits the environment of the guard's parent, and the streams named in [`Job`]. It
-    /// shares standard error with the guard, which therefore does not log what it also reports.
+    /// The command inherits the environment of the guard's parent, and the streams named in [`Job`]. The
+    /// guard shares the command's standard error, so it does not log events that it already sends as reports.
     Passed,
 }
 
@@ -179,8 +179,8 @@ pub struct Arm {
     pub mount_base: Option<PathBuf>,
     /// The backend's directory below `mount_base`.
     pub mount: Option<PathBuf>,
-    /// The directory of the key's files, below `hide`. It stays visible in place of a `mount`. If set, drones
-    /// can pause the backend for saves.
+    /// The directory of the key's files, below `hide`. The backend can see it, and `mount` is then ignored.
+    /// If set, drones can pause the backend for saves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<PathBuf>,
     /// An existing directory at which the backend sees `files` too. Applies only if `hide` is set.

@@ -205,7 +205,7 @@ impl Guard {
             }
         }
         loop {
-            // Read the clock before the updates, so that renewals sent while this guard was paused count.
+            // Read the clock first, so that any renewal sent before `now` is applied, even after a pause.
             let now = boot_ms();
             self.take_updates(input)?;
             match self.timeline.due(now) {

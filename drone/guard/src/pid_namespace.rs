@@ -75,7 +75,7 @@ pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
     let random = RandomState::new().hash_one(()) % u64::from(FIRST_PIDS.end.abs_diff(FIRST_PIDS.start));
     match start_init(deadline, InitFor::Backend, has_data.then_some(FIRST_PIDS.start + random as i32)) {
         Ok(init) => Container::Namespace(init),
-        // A namespace without an init admits no children, so the start will fail and report that.
+        // The kernel cannot fork into a namespace without an init, so starting the backend will fail.
         Err(e) => tree(format!("no init for the PID namespace: {e}"), deadline),
     }
 }
@@ -225,7 +225,7 @@ pub(crate) fn start_init(
                     }
                 }
                 while let Ok(Some(_)) = processes::reap(None) {}
-                // Finish once init is alone. The last to exit is its child, so SIGCHLD triggers this check.
+                // Exit once no other process is left. The last is init's child, so its SIGCHLD wakes init.
                 main_has_ended && kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH)
             };
             match until_deadline(deadline, is_done) {
@@ -246,7 +246,7 @@ pub(crate) fn start_init(
 
 /// Sends SIGTERM once to every process of the backend.
 pub fn term_all(container: &Container, backend: Option<Pid>) {
-    // Signal the main process's group, or just the process if it leads none, as is usual in `holdfast run`.
+    // Signals the main process's group. If it leads no group, as usual in `holdfast run`, signals only it.
     let term_main =
         || backend.map(|main| killpg(main, Signal::SIGTERM).or_else(|_| kill(main, Signal::SIGTERM)));
     match container {

@@ -208,7 +208,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
     Ok(environment.split(|byte| *byte == 0).find_map(value))
 }
 
-/// Fails if a live process that the drone may have started is exiting or in the middle of an exec.
+/// Fails if `pid` may belong to the drone but hides its environment, as it does during an exec or an exit.
 fn check_environ_readable(pid: i32) -> io::Result<()> {
     // The `startcode` field of `stat` is 0 until an exec has set up the environment, and during exit.
     const START_CODE: usize = 26;

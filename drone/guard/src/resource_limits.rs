@@ -19,7 +19,7 @@ const CPU_PERCENT_US: u64 = 1_000;
 const TASKS_PERCENT: u64 = 75;
 /// The default limit on an isolated backend's processes and threads.
 pub const ISOLATED_PROCESSES_DEFAULT: u64 = 4_096;
-/// The error for a memory limit, which includes swap, on a kernel without swap accounting.
+/// The error when a memory limit cannot be enforced, because the kernel does not account for swap.
 pub const SWAP_NOT_COUNTED: &str =
     "the machine has swap, which its kernel does not count; turn swap off, or boot with swapaccount=1";
 /// An empty cgroup older than this counts as left over from a crash.

@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::time::Duration;
 
-/// The shortest interval for polling traced threads. Waiting would race with the main thread's `waitpid`.
+/// The shortest interval for polling traced threads. A blocking wait would race with the main thread's wait.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(10);
 const WRITES: [i64; 4] = [SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg];

@@ -19,7 +19,7 @@ enum Phase {
     Ending {
         sent: bool,
         kill_at: i64,
-        /// True if the soft deadline has passed. False if the drone asked for the end and holds its lease.
+        /// True if the soft deadline caused the SIGTERM. False if the drone requested it under a valid lease.
         by_deadline: bool,
     },
     Killing {

@@ -124,7 +124,7 @@ impl Network {
         self.backends.attach(self.backends.new_container_link()?, address, inner_port, outbound)
     }
 
-    /// Returns all attachments, including the previous drone's. Release any that are not adopted.
+    /// Returns all attachments, including the previous drone's. The caller must adopt or release each one.
     pub fn attachments(&self) -> Vec<Attachment> {
         self.backends.attachments()
     }

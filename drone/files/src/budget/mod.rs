@@ -42,7 +42,7 @@ pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, No
 pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, Some(LANE_TREE_BYTES)));
 
 pub(crate) struct Permit {
-    /// A permit for the transfer's private buffer, or for part of its allowance of shared buffers.
+    /// A permit for the transfer's private buffer or, if `shared` is set, for its quota of shared memory.
     own: OwnedSemaphorePermit,
     shared: Option<Share>,
 }

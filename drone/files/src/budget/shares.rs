@@ -104,7 +104,7 @@ impl<C: Clone + Eq + Hash> Shares<C> {
                 }
             }
             self.serve();
-            // The sender of a live waiter is never dropped, so the loop runs only once.
+            // This await cannot fail, since the queue keeps our sender until the grant. The loop runs once.
             if let Ok(share) = granted.await {
                 return share;
             }

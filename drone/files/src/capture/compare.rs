@@ -101,6 +101,6 @@ fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Tra
             return Ok(false);
         }
     }
-    // Equal means that applying the files' metadata to the catalog neither changes it nor fails.
+    // The contents match. The directory equals the save if its metadata also leaves the catalog unchanged.
     Ok(!apply(tracker, catalog, BTreeMap::new(), |_, _| Err(cancelled()))?)
 }

@@ -39,7 +39,7 @@ const SCANS_MAX: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accuracy {
     Exact,
-    /// A file with untrusted timestamps may look unchanged if it changes back and forth during the check.
+    /// The check may miss a change that is undone while it runs, in a file with unreliable timestamps.
     Inexact,
 }
 
@@ -54,7 +54,7 @@ pub struct LiveFiles {
 
 struct LiveState {
     tracker: Tracker,
-    /// The save that the tracker is attached to. `None` before the first save and after a failed write.
+    /// The save that changes are tracked against. `None` before the first save and after a failed write.
     base: Option<Base>,
     audit: AuditCursor,
     memo: PieceMemo,
@@ -89,8 +89,8 @@ impl LiveFiles {
         files.must_save.store(false, Relaxed);
         let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
         tracker.set_baseline();
-        // Cap this scan, since the backend's start waits for it. A refresh takes three steps per directory
-        // entry. A later scan covers the remaining entries.
+        // Limit the scan to about `WATCHED_ENTRIES_MIN` directory entries (three steps each), since the
+        // backend's start waits for it. A later scan covers the remaining entries.
         let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
         if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
         {
@@ -163,7 +163,7 @@ impl LiveFiles {
         is_complete && !tracker.changes.needs_capture() && tracker.changes.doubtful.is_empty()
     }
 
-    /// Returns true if a save was made while the backend ran, which may have missed changes. Blocks.
+    /// Returns true if the running backend's files were saved. Such a save may have missed changes. Blocks.
     pub(crate) fn has_saved(&self) -> bool {
         block_on(self.state.lock()).tracker.changes.base.is_some()
     }
@@ -237,7 +237,7 @@ impl LiveState {
             if changes.needs_capture() {
                 return Ok(false);
             }
-            // Only a scan that saw no change at all shows the directory as it was at one instant.
+            // Rescan if anything changed meanwhile, since the scan then does not show a single instant.
             if !is_complete || self.tracker.moves() != moves {
                 continue;
             }
@@ -259,8 +259,8 @@ impl LiveState {
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.wait_out_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // Query the writers' mappings and direct I/O, which spares later rereads, unless a client is waiting
-        // (`Exact`) and the files are cheap to reread.
+        // Ask whether the backend maps these files or uses direct I/O, since a "no" avoids rereading them
+        // later. Skip that if a client is waiting (`Exact`) and the files are cheap to reread.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = WriterCache::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -290,8 +290,8 @@ impl LiveState {
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // Rescan until no directory is renamed during a scan. A file's old timestamps prove that it has
-            // not moved only if they were read after its path was resolved.
+            // Rescan until no directory is renamed during a scan. Old timestamps prove that a file is still
+            // at its saved path only if they were read after that path was resolved.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;

@@ -151,7 +151,7 @@ pub(crate) struct Capture<'a> {
     tracker: &'a mut Tracker,
     catalog: &'a mut Catalog,
     memo: Option<&'a mut PieceMemo>,
-    /// The chunks of each file read. Only a running backend's capture includes files equal to the last save.
+    /// The chunks of each file read. Unless the backend is running, files equal to the last save are omitted.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
     /// The files in `contents` whose content differs from the catalog's.
     pub differing: BTreeSet<Id>,
@@ -270,7 +270,7 @@ impl<'a> Capture<'a> {
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
             if stop > 1 {
-                // Only reading ahead has low priority, since the paused backend waits for the other reads.
+                // Read ahead before pausing again. Unlike reads during a pause, this may run at low priority.
                 let sink = &mut Spooling { spool, transfer, until: None };
                 yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
             }
@@ -352,7 +352,7 @@ impl<'a> Capture<'a> {
         may_defer: bool,
     ) -> Result<bool> {
         let pace = &mut || sink.step(0);
-        // Refresh twice if needed: the first removes watches, whose events can overflow the inotify queue.
+        // Retry an incomplete refresh: removing watches raises events, which can overflow the inotify queue.
         let is_complete =
             self.tracker.refresh(Purpose::Stop, pace)? || self.tracker.refresh(Purpose::Stop, pace)?;
         *quiescent = self.tracker.quiescent(&self.to_read());
@@ -396,7 +396,7 @@ impl<'a> Capture<'a> {
             }
             self.data_bytes = data_bytes;
             self.spare_extents = cutter.spare_extents;
-            // Skip unchanged files to save memory: a final save reads every file, and most match the catalog.
+            // Store no chunk list for unchanged files, to save memory: a final save reads mostly such files.
             let is_saved = self.memo.is_none() && !cuts.is_empty() && cuts.len() == saved.len();
             if !(is_saved && cuts.iter().all(|cut| cut.find(&saved).is_some())) {
                 self.contents.insert(id, cuts.into());

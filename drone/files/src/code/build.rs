@@ -57,8 +57,8 @@ impl KeyStore {
 fn update(catalog: &mut Catalog, source: &CodeSource, now_ms: u64, packer: &mut Packer) -> Result<bool> {
     let mut by_name = HashMap::new();
     let mut unclaimed = BTreeSet::new();
-    // Caches such as ETags recognise a file by its size and its time in seconds. So a changed file must get
-    // a later time, even in the second of the last upload or after the clock was set back.
+    // Pick an mtime later than any in the last upload, even if the clock was set back or has not advanced.
+    // Caches such as ETags detect a changed file only by its size and its mtime in seconds.
     let mut mtime_seconds = (now_ms / 1000) as i64;
     catalog.each_item(|item| match item.part {
         Part::Node { node, .. } => {

@@ -66,7 +66,7 @@ pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -
     match (decisive, name.filter(|name| is_left_out_by_default(name))) {
         (Some(Match::Ignore(_)), _) => Inclusion::Ignored,
         (_, None) => Inclusion::Included,
-        // Only a `!` pattern that names the file includes it: a broad `!app/**` must not upload a secret.
+        // Upload a file like `.env` only if a `!` pattern names it, so that `!app/**` cannot leak a secret.
         (Some(Match::Whitelist(pattern)), Some(name)) if Path::new(pattern.actual()).ends_with(name) => {
             Inclusion::Included
         }

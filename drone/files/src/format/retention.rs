@@ -25,7 +25,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
 const RECENT_MAX: usize = 10;
 const DISPLACED_MAX: usize = 20;
-/// The limit on a manifest's list, enough for a year of daily saves. The oldest are dropped first.
+/// The most earlier saves that a manifest lists, enough for a year of daily saves. The oldest go first.
 const EARLIER_MAX: usize = 366 + 25 + 61 + 2 * RECENT_MAX + 2 * DISPLACED_MAX;
 
 fn displaces(kind: SaveKind) -> bool {
@@ -41,7 +41,7 @@ fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> V
     let mut expiries = Vec::new();
     for (index, save) in list.iter().enumerate() {
         let made_ms = save.id.sequence;
-        // Clamp the time at which `save` was superseded, since the next save's machine may have a slow clock.
+        // A save is never superseded before it was made, even if the next save's machine has a slow clock.
         let superseded_ms = next.sequence.max(made_ms);
         let midnight_ms = superseded_ms - superseded_ms % DAY_MS;
         let hour_ms = superseded_ms - superseded_ms % HOUR_MS;

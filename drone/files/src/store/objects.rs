@@ -94,7 +94,7 @@ pub trait Objects: Send + Sync {
     /// Writes an object, and returns once it is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
-    /// Stores the manifest that completes a save. One needed only for the file data in it uses [`Self::put`].
+    /// Writes the manifest that completes a save. Use [`Self::put`] for a manifest needed only for its data.
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.put(folder, name, pieces).await
     }

@@ -3,8 +3,8 @@
 //! A cluster claims a store by writing an object named after an epoch and itself. Claims are never changed or
 //! deleted, so no conditional write is needed: if two clusters claim one epoch, neither is the owner.
 //!
-//! A backup records its retention in an object that looks like a claim of epoch 0. Version 0.5, which would
-//! delete the generations, sees a foreign claim and refuses to write there, but can still restore from it.
+//! A backup records its retention in an object that looks like a foreign claim of epoch 0. Release 0.5 thus
+//! refuses to write to the backup, whose generations it would delete, but can still restore from it.
 
 use crate::store::Store;
 use crate::store::error::{FilesError, Result};
@@ -102,9 +102,9 @@ impl Store {
         Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
     }
 
-    /// Records a backup's retention in an object whose name makes release 0.5 refuse to write to the backup.
-    /// A restore by 0.5 copies that name to the source store, after which 0.5 accepts it. The name therefore
-    /// includes `epoch`, which a restore raises.
+    /// Records a backup's retention in an object's name. Release 0.5 refuses to write to a backup with such a
+    /// name unless the source store has it too, as it does after a restore by 0.5. The name therefore
+    /// includes `epoch`, which each restore raises, so that the next name differs from the restored one.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;

@@ -23,7 +23,7 @@ const SPARE_TRANSFERS: usize = 2;
 const FIRST_LIMIT: usize = 8;
 /// A transfer that has been moving data for this long counts as limited by the link.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
-/// The longest gap in progress that counts as transfer time. In a longer one, the server may just be idle.
+/// A longer gap in progress is left out of a transfer's measured time, since the server may be the cause.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Transfers that begin within this interval may reach the server in any order.
 const REORDER_WINDOW: Duration = Duration::from_secs(1);

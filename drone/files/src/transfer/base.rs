@@ -83,7 +83,7 @@ impl KeyStore {
         objects: &[Object],
         new: &NewSave,
     ) -> Result<Vec<ObjectName>> {
-        // Avoid listing the key's objects: a running backend makes so many that it takes minutes.
+        // For a running backend's saves, query each object, since listing all its objects takes minutes.
         let sizes: Vec<Option<u64>> = if [source.kind, new.kind].contains(&SaveKind::Running) {
             self.sizes(objects.iter().map(Object::name)).await?
         } else {

@@ -53,9 +53,9 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Finds the objects older than the save `anchor` that can be deleted. Keeps the objects of `anchor`, of
-    /// the saves that it retains at `as_of_ms`, of later saves, and of the checkpoints `named`, which must
-    /// have been read after `anchor` was committed.
+    /// Finds deletable objects older than the save `anchor`. Keeps all that is needed by `anchor`, by the
+    /// saves that it retains at `as_of_ms`, by later saves, and by the checkpoints in `named`. The caller
+    /// must have read `named` after `anchor` was committed.
     pub async fn garbage(
         &self,
         anchor: SaveId,
@@ -75,21 +75,21 @@ impl KeyStore {
         };
         kept.retain(|(save, _)| present.contains(&save.id));
         for (save, _) in &kept {
-            // A damaged manifest may still be repaired, and can refer to any object up to its own save.
+            // If the manifest is damaged, keep all objects up to its save: it may be repaired and need any.
             if !self.spare(save.id, &mut garbage).await? && save.kind != SaveKind::Delete {
                 garbage.retain(|object| object.save > save.id);
             }
         }
         for &id in named {
-            // Keep all that a damaged checkpoint may need. Skip a missing one, which a restored cluster can
-            // still name after its deletion.
+            // If a checkpoint's manifest is damaged, keep all objects up to its save. Ignore a missing
+            // manifest, since a cluster restored from a backup can still name a deleted checkpoint.
             if !self.spare(id, &mut garbage).await? && present.contains(&id) {
                 garbage.retain(|object| object.save > id);
             }
         }
-        // Keep the objects of saves after `anchor`: if this collection is overdue, a restore may refer to a
-        // save that has expired since. Skip damaged manifests, which would block collection forever. Read
-        // only each fencing token's first and last save, since the others need no further old objects.
+        // Keep the old objects that saves after `anchor` use, since a restore may refer to a save that has
+        // expired since. Ignore damaged manifests, which would block collection forever. Read only the first
+        // and last save under each fencing token, since the saves between them use no other old objects.
         let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
         let ends =
             later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);

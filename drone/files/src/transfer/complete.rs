@@ -90,8 +90,8 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Copy packs first. An older save's manifest, needed for its data, would look like the latest save
-        // until this save's manifest is written.
+        // Copy packs before older manifests that hold file data. Until this save's manifest is written, such
+        // a manifest looks like the latest save, so that window should be short.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await?.1 } else { Chunks::new() };

@@ -194,8 +194,8 @@ impl Target {
         Ok(open_in(dir, self.tree.name(entry), OFlags::WRONLY)?.into())
     }
 
-    /// Writes the file data that is stored in the manifest object, as far as it lies in `prefix`, the part of
-    /// that object that is already downloaded. Frees `prefix`.
+    /// Writes the file chunks that lie in `prefix`, the already downloaded start of the manifest object, and
+    /// removes them from `spans`. Frees `prefix`.
     fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
         let Some((prefix, _permit)) = prefix else { return Ok(()) };
         let manifest = ObjectName { save: id, part: 0 };

@@ -39,8 +39,8 @@ pub(crate) enum Fetched {
 
 impl KeyStore {
     /// Reads a save's summary, and the pages of its listing that are not in `local`. The first request
-    /// fetches `prefix_bytes` of the manifest, or less if that much buffer memory is not free at once, since
-    /// most manifests are short.
+    /// fetches `prefix_bytes` of the manifest. If that much buffer memory is not free, it fetches less
+    /// instead of waiting, since most manifests are short.
     pub(crate) async fn listing(
         &self,
         mut local: KnownPages,

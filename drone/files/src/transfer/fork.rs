@@ -29,7 +29,7 @@ impl KeyStore {
     ) -> Result<Option<Save>> {
         if !is_checked && let Some(largest) = self.largest().await? {
             if largest.kind != SaveKind::Delete {
-                // Succeed only if an earlier attempt, with the same fencing token, wrote the key's files.
+                // The key has files. Return their save only if it has our fencing token, as on a retry.
                 return Ok((largest.id.generation == new.id.generation).then_some(largest));
             }
             new.parent = new.parent.max(Some(largest.id));
@@ -60,7 +60,7 @@ impl KeyStore {
             self.copy_objects(source, copies, &Chunks::new(), OBJECTS_AT_ONCE).await?;
         }
         let earlier = self.earlier(None, &new).await?;
-        // `is_from_archive` tests that `as_of_ms` equals the id's sequence, so preserve that in the fork.
+        // A save from an archive is marked by `as_of_ms == id.sequence`. Keep that mark in the fork.
         let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))

@@ -31,8 +31,8 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Returns true if the key resumed without `older`, because a lost drone uploaded it too late. `next` is then
-/// a resume that inherits an earlier save's `as_of_ms`, so `older` has a later `as_of_ms`.
+/// Returns true if a lost drone uploaded `older` too late, so that the key resumed from an earlier save. The
+/// resume `next` inherits that earlier save's `as_of_ms`, which is then less than that of `older`.
 fn is_abandoned_upload(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }

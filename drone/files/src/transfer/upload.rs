@@ -34,7 +34,7 @@ pub(crate) struct SaveWriter<'a> {
     new: NewSave,
     earlier: Vec<Save>,
     transfer: Arc<Transfer>,
-    /// The last pack number whose upload began. A retry continues after it, as old requests may still arrive.
+    /// The last pack number used. A retry uses new numbers, since the failed attempt's PUTs may still arrive.
     last_part: u32,
 }
 

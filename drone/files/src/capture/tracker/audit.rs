@@ -77,7 +77,7 @@ impl Tracker {
     fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
         if stamp != self.mirror[id].stamp {
             self.drain();
-            // Some calls move the change time without an event, such as one that sets only the access time.
+            // Don't count a change of only the ctime as missed: setting the atime, say, raises no event.
             if stamp.node != self.mirror[id].stamp.node && !self.candidates.contains(&id) && stamp.is_past() {
                 self.count_missed(id);
             }

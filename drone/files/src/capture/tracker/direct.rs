@@ -46,7 +46,7 @@ impl DirectWrites {
         }
         let stamp = Stamp::of(&rustix::fs::fstat(file)?).ok_or(ErrorKind::InvalidInput)?;
         let len = stamp.node.size.min(SCRATCH_BYTES_MAX);
-        // Spare a just-written executable: on ext4, waiting opens it for writing, which fails its exec.
+        // Don't wait on a just-written executable: the ext4 wait opens it for writing, so an exec would fail.
         let is_new_program = stamp.node.mode & 0o111 != 0 && !stamp.is_past();
         let result = match rustix::fs::fstatfs(file)?.f_type as u32 {
             // An empty file needs no wait: a late write changes its size, so it is noticed anyway.
@@ -84,7 +84,7 @@ struct MoveExtent {
     moved_blocks: u64,
 }
 
-/// Waits for `file`'s direct writes by exchanging blocks with `scratch`. That is a hole, so none are moved.
+/// Waits for `file`'s direct writes with ext4's block exchange ioctl. `scratch` has no blocks, so none move.
 fn exchange_no_blocks(file: &File, scratch: &File) -> io::Result<()> {
     const EXT4_IOC_MOVE_EXT: u32 = 0xC028_660F;
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;

@@ -36,8 +36,8 @@ impl Tracker {
         let moves = self.moves();
         let is_current =
             self.finish_renames()? && self.refresh(Purpose::Update, pace)? && self.moves() == moves;
-        // Stop reporting a shortage of inotify watches once only a few inodes lack one. So few are watched
-        // only during a pause of the backend, which may never come.
+        // Clear the watch shortage once few inodes are unwatched. The tracker adds watches for such a small
+        // remainder only while the backend is paused, which may never happen.
         if is_current && !self.is_refused && (self.candidates.len() as u64) < WATCHED_ENTRIES_MIN {
             self.shortage = None;
         }

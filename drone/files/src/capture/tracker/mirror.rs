@@ -57,7 +57,7 @@ pub(crate) struct Mirror {
     orphans: BTreeSet<Id>,
     /// The total length of all names and link targets.
     text_bytes: usize,
-    /// Counts how often a directory was linked into the mirror.
+    /// Counts the names given to directories. If it grows during a scan, a directory was added or renamed.
     pub directory_links: u64,
 }
 

@@ -111,7 +111,7 @@ pub(crate) struct Tracker {
     direct_writes: DirectWrites,
     pub mirror: Mirror,
     pub changes: Changes,
-    /// When the directory last equalled the save that the first scan compares it with, if that is known.
+    /// A time when the directory equalled its last save, if known. Inodes older than this count as saved.
     baseline: Option<Baseline>,
     /// True until the first scan is complete. That scan treats inodes older than `baseline` as unchanged.
     is_first_scan: bool,
@@ -124,7 +124,7 @@ pub(crate) struct Tracker {
     renamed_in: BTreeSet<Id>,
     /// Counts the names added to or removed from the mirror.
     relinks: u64,
-    /// Counts the observed changes of inodes' metadata, and the inotify events about names.
+    /// Counts changes seen: differences in an inode's metadata, and inotify events about directory entries.
     moves: u64,
     operations: u32,
     purpose: Purpose,
@@ -210,7 +210,7 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // A directory's new mtime needs no save, except in the first scan, where it may mean a deletion.
+            // Ignore a directory's new mtime, except in the first scan, where it may reveal a deleted entry.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }

@@ -3,12 +3,12 @@
 //! A read can be trusted if the stamp is too old to hide a change (not *fresh*) and no write is in progress.
 //! A read lease proves the latter. If the file is open for writing, each kind of write has to be ruled out:
 //!
-//! | the write | why none is left |
+//! | kind of write | how it is ruled out |
 //! | --- | --- |
 //! | through the page cache | it holds the file's lock, which a seek or a read waits for |
 //! | direct | the writers use no direct I/O, or it was [waited for](super::direct) |
-//! | to a mapped page that is dirty | a writeback makes it fault and move the stamp |
-//! | a fault that has moved the stamp, and not yet made its page dirty | the file is not mapped, or a stop has seen this stamp |
+//! | to a mapped page that is dirty | a flush makes the next write fault, which updates the stamp |
+//! | a fault between updating the stamp and dirtying its page | no mapping, or a pause saw this stamp |
 
 use super::dirs::Dirs;
 use super::mirror::Id;
@@ -40,15 +40,15 @@ const WRITEBACKS_MAX: usize = 8;
 
 /// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
 pub(crate) struct WriterCache<'a> {
-    /// `None` if rereading the files is cheaper than querying the writers.
+    /// The processes to query. `None` skips the queries, for when rereading the files is cheaper.
     writers: Option<&'a dyn Writers>,
     may_write_directly: OnceCell<bool>,
     mapped: OnceCell<Option<BTreeSet<u64>>>,
 }
 
 impl<'a> WriterCache<'a> {
-    /// Creates an empty cache. The files' timestamps must be too old to [hide a change](Stamp::is_fresh), or
-    /// one cached answer about the writing processes would not hold for all files.
+    /// Creates an empty cache. Each file's timestamps must already be old enough to reveal any new write.
+    /// Only then does a single query of the writing processes hold for all the files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -69,14 +69,14 @@ impl<'a> WriterCache<'a> {
 /// The situation in which a file is opened, which determines how far a read can be trusted.
 #[derive(Clone, Copy)]
 pub(crate) enum ReadMode<'a> {
-    /// The file is only compared, so the read need not stay valid.
+    /// The file is read only for a comparison, so no later save relies on this read.
     Compare,
-    /// The writers are stopped. A read lease cannot disturb them, but flushing the file would take too long.
+    /// The writers are paused. Tries a read lease, which can't disturb them, but no flush, which is too slow.
     Stop,
-    /// The writers are running. A read lease is tried only on idle files, or on every file if `are_many`.
+    /// The writers are running. Tries a read lease if the file is idle, or if there `are_many` files to read.
     Running { witness: &'a WriterCache<'a>, are_many: bool },
-    /// The writers are running, but the file is not memory-mapped and has been flushed. Both were ensured
-    /// after its timestamps became too old to hide a change.
+    /// The writers are running. The caller has flushed the file and checked that it is not memory-mapped,
+    /// both after the file's timestamps were old enough to reveal any new write.
     Unmapped { witness: &'a WriterCache<'a> },
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct OpenFile {
     id: Id,
     file: File,
     is_watched: bool,
-    /// Whether to wait for the file's lock after the read, to catch a write that updates the timestamps last.
+    /// Whether to wait for the inode lock after the read, since a write may set the timestamps last.
     waits_after_read: bool,
     /// True if any write during the read, except one with direct I/O, changes the file's timestamps.
     pub is_stable: bool,
@@ -193,7 +193,7 @@ impl Tracker {
         Ok(Some(open))
     }
 
-    /// Like [`read_blocks`] for `range`. Returns false, possibly early, if the file's stamp moves meanwhile.
+    /// Passes the blocks in `range` to `each`. Returns false if the file's metadata changes during the read.
     pub fn read(
         &mut self,
         open: &OpenFile,

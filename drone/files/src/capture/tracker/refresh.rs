@@ -53,7 +53,7 @@ impl Tracker {
         check_count(self.mirror.entries())?;
         check_names(self.mirror.text_bytes())?;
         let is_complete = self.is_complete();
-        // A shortage of inotify watches is over only if the refresh has tried to watch every inode.
+        // Clear the watch shortage only if this refresh tried to watch every inode and was never refused.
         if is_complete && !self.is_refused && (purpose == Purpose::Stop || self.candidates.is_empty()) {
             self.shortage = None;
         }

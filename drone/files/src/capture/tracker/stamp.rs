@@ -29,7 +29,7 @@ pub(super) fn has_trusted_times(dir: &Path) -> bool {
 pub(super) fn has_fine_times(dir: &Path) -> bool {
     let probe = || -> io::Result<bool> {
         let file = tempfile::tempfile_in(dir.parent().unwrap_or(dir))?;
-        // Exclude F2FS: it only copies the latest fine-grained time that another file system has set.
+        // Reject F2FS, which can pass this probe with fine-grained times that another file system has set.
         if file.metadata()?.dev() != dir.metadata()?.dev()
             || rustix::fs::fstatfs(&file)?.f_type as u32 == F2FS
         {
@@ -47,7 +47,7 @@ pub(super) fn has_fine_times(dir: &Path) -> bool {
             }
             exact += usize::from(changed >= began);
         }
-        // Require fine-grained times of most writes, not all: the first in each clock tick gets a coarse one.
+        // Most writes, not all, must get a fine-grained time: the first write in each tick gets a coarse one.
         Ok(exact > PROBE_WRITES / 2)
     };
     probe().unwrap_or(false)

@@ -121,7 +121,7 @@ impl Inventory {
         let used: u64 = slots.iter().map(|slot| slot.used).sum();
         let unused: u64 = slots.iter().map(|slot| slot.object.size().saturating_sub(slot.used)).sum();
         let mut objects_max = OBJECTS_BASE_MAX + 2 * used / PACK_BYTES as u64;
-        // Estimate the objects needed for `unsent` bytes: packs that may be a block short, plus the manifest.
+        // Estimates the object count for `unsent` bytes: a manifest, and packs up to a block short of full.
         let to_come = |unsent: u64| unsent / (PACK_BYTES - BLOCK_BYTES) as u64 + 1;
         let own_packs = slots.extract_if(.., |slot| slot.object.save == own).map(|slot| slot.object.len);
         unsent += own_packs.map(u64::from).sum::<u64>();
@@ -176,8 +176,8 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// Returns true if the used bytes are under 40 % of the object, or fewer than its manifest part. At 50 %,
-    /// most saves of a database would compact, since they use just under half of the previous object.
+    /// Returns true if under 40 % of the chunk bytes are used, or fewer bytes than precede the first chunk.
+    /// At 50 %, most database saves would compact, since they reuse just under half of the previous object.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }
