@@ -41,6 +41,11 @@ async fn begin(machine: &mut Machine, words: &str, programs: &[&str]) {
     machine.start_only(programs);
 }
 
+/// Waits until `holdfast-renew` has noted the cluster's longest ttl. Until then a restore asks for it.
+async fn wait_for_noted_ttl(machine: &Machine) {
+    wait_slowly("the note of the longest ttl", LONG, async || fs::metadata(machine.file("max-ttl"))).await;
+}
+
 async fn back_up(machine: &Machine) {
     wait_slowly("a backup", LONG, async || {
         let said = run(&mut machine.unit("backup").unwrap())?;
@@ -74,6 +79,7 @@ async fn a_restore_waits_for_survivors_takes_the_newest_saves_and_lists_a_loss_b
         if status["copies"] == 3 && is_known { Ok(()) } else { Err(status.to_string()) }
     })
     .await;
+    wait_for_noted_ttl(&one).await;
     one.stop("renew", Signal::SIGKILL);
     one.stop("controller", Signal::SIGTERM);
     write(&three, "backed-up", "new", "cluster://", &[]).await;
@@ -295,6 +301,7 @@ async fn a_machine_with_changes_that_the_restored_state_lacks_joins_only_with_co
     let state = site.dir.path().join("state");
     one.cli(&format!("snapshot save {}", state.display()));
     wait_slowly("a change", LONG, async || run(&mut one.cli_command("keys env k A=1"))).await;
+    wait_for_noted_ttl(&one).await;
     one.kill();
     two.kill();
 
