@@ -294,6 +294,18 @@ async fn neither_an_interruption_nor_a_rival_run_nor_a_lost_index_costs_a_save()
 }
 
 #[tokio::test]
+async fn a_foreign_object_among_the_indexes_is_neither_read_nor_deleted() {
+    let mut key = BackedUpKey::keeping(WEEK_HOURS).await;
+    let save = key.save(None).await;
+    key.run(1, save).await;
+    let foreign = key.files_in("generations")[0].with_extension("3");
+    fs::write(&foreign, "notes").unwrap();
+    let report = key.run(2, save).await;
+    assert!(report.problems.is_empty(), "{report:?}");
+    assert_eq!(fs::read_to_string(foreign).unwrap(), "notes");
+}
+
+#[tokio::test]
 async fn a_generation_keeps_its_backup_of_the_controllers_and_reports_its_loss_once() {
     let mut key = BackedUpKey::keeping(WEEK_HOURS).await;
     let store = key.target.store.clone();
