@@ -137,6 +137,7 @@ pub struct Bind {
 pub enum OpeningReply {
     /// The connecting member's [`Hello`] is accepted; messages follow.
     Welcome { identity: DiskIdentity, starts: Starts, url: String },
+    /// The hello is refused, and nothing else happens.
     Refused(Refusal),
     /// The process's current identity, in response to [`Opening::Identify`] or [`Opening::Bind`].
     Identified { identity: DiskIdentity, naming: Option<Naming> },

@@ -44,6 +44,7 @@ pub enum Input {
     GuardEnded { backend: String },
     /// The result of [`Effect::EndLeft`], which kills a backend's guard and remaining processes.
     LeftEnded { backend: String, left: Left },
+    /// An observation from a backend's runtime or probes.
     Observed { backend: String, observation: Observation },
     /// A backend has failed its liveness check.
     NotLive { backend: String, problem: String },

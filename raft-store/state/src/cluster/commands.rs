@@ -37,6 +37,7 @@ encode_with_mask!(FormCluster);
 /// A change to the record of the clusters that were restored from this cluster's backups.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum SuccessorCommand {
+    /// Records an outage of this cluster that has ended.
     NoteOutage(Outage),
     /// Decides whether a restored cluster, which responded at a member's address, supersedes this one.
     Judge {
