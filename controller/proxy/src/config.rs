@@ -59,8 +59,8 @@ pub struct Config {
     /// [default: the IP of --listen, port 80]
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("http-listen"))]
     pub(crate) http_listen: Option<SocketAddr>,
-    /// Addresses for ACME's DNS challenges, by UDP and TCP, while the cluster has ACME on; a wildcard leaves
-    /// out loopback [default: the IP of --listen, port 53]
+    /// Addresses for ACME's DNS challenges, by UDP and TCP, while the cluster has ACME on; a wildcard address
+    /// such as 0.0.0.0 excludes loopback [default: the IP of --listen, port 53]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = listen_addr("dns-listen"))]
     pub(crate) dns_listen: Vec<SocketAddr>,
     /// URL to redirect requests for "/" to

@@ -124,7 +124,8 @@ pub struct Flags {
     /// Append a line of JSON to this file for each administrative action; by default they go to the regular log
     #[arg(long, value_name = "FILE")]
     audit_log: Option<PathBuf>,
-    /// Maximum number of concurrent connects, of status streams and of watches, each per access token or client address at this controller
+    /// Maximum number of concurrent connect requests per access token or client address at this controller.
+    /// The same limit applies separately to status streams and to watches
     #[arg(
         long,
         value_name = "NUMBER",

@@ -79,11 +79,12 @@ pub(crate) struct InitArgs {
         value_parser = duration_ms("certificate-lifetime", CERTIFICATE_LIFETIME_MS)
     )]
     certificate_lifetime_ms: u64,
-    /// Lease durations of keys without a --ttl; the defaults are shown. If the flag is given without renew,
-    /// renew is 30s
+    /// Lease of keys without a --ttl: time from a renewal to the next (renew), SIGTERM (soft), SIGKILL (hard)
+    /// and freeing the key (expiry). The defaults are shown, but a value without renew= gets renew=30s
     #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     lease: Option<LeaseConfig>,
-    /// Longest --ttl of a key; by default the lease's expiry. `holdfast cluster max-ttl` raises it later
+    /// Longest lease that a key may request with --ttl; by default 60s, or the expiry= given in --lease.
+    /// `holdfast cluster max-ttl` raises it later
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", 0..=u64::MAX))]
     max_ttl_ms: Option<u64>,
     #[command(flatten)]

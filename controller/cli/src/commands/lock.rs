@@ -57,7 +57,8 @@ pub(crate) struct AcquireArgs {
     /// Holder name shown in listings; by default this host and the parent process
     #[arg(long)]
     holder: Option<String>,
-    /// How long the key stays held without a renewal; by default the cluster's lease expiry, at most its --max-ttl
+    /// How long the key stays held without a renewal, at most the cluster's --max-ttl; by default 60s, unless
+    /// the cluster's --lease sets another expiry
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 1..=u64::MAX))]
     ttl_ms: Option<u64>,
     #[command(flatten)]

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct DirArgs {
-    /// For trials: keep settings and data in this directory, run as the current user, and do not use systemd
+    /// For testing: keep settings and data in this directory, run as the current user, and do not use systemd
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
 }

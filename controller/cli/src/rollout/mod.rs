@@ -42,7 +42,7 @@ const OUTPUT_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartTimeout {
-    /// How long one start of a key may take; a key gets two starts
+    /// Timeout for each attempt to start a key's backend; a key gets two attempts
     // Replaces the global flag, whose default is shorter than a backend's grace period and start.
     #[arg(long = "timeout", value_name = "DURATION", default_value = "6m", value_parser = duration_ms("timeout", ANY_MS))]
     pub(crate) timeout_ms: u64,

@@ -20,7 +20,7 @@ pub(crate) enum ClusterCommand {
     Ready,
     /// List the controllers
     Members,
-    /// Form a new cluster from waiting controllers
+    /// Form a new cluster from running controllers that are not yet members of one
     #[command(after_help = "\
 The request goes to the first --controller that responds, which must be a member. Repeat an interrupted init at
 the same controller.
@@ -37,16 +37,17 @@ Example:
             value_parser = checked("members", check_host_port)
         )]
         members: Vec<String>,
-        /// Lease durations of keys without a --ttl; the defaults are shown. A value that omits renew= gets
-        /// renew=30s instead of the default shown
+        /// Lease of keys without a --ttl: time from a renewal to the next (renew), SIGTERM (soft), SIGKILL
+        /// (hard) and freeing the key (expiry). The defaults are shown, but a value without renew= gets
+        /// renew=30s
         #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
-        /// Longest --ttl that a key may have; by default the expiry in --lease. After a restore, the cluster
-        /// grants no key for this long
+        /// Longest lease that a key may request with --ttl; by default 60s, or the expiry= given in --lease.
+        /// After a restore, the cluster grants no key for this long
         #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
         max_ttl_ms: Option<u64>,
     },
-    /// Add a waiting controller to the cluster; it gets a new id
+    /// Add a running controller that is not yet a member of a cluster; it gets a new id
     #[command(after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait")]
     Add {
         /// Peer address at which the members reach the controller

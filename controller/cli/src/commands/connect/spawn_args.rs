@@ -89,8 +89,8 @@ struct How {
     /// Time between SIGTERM and SIGKILL when the backend is terminated; by default 30s
     #[arg(long = "grace", value_name = "DURATION", value_parser = seconds("grace"))]
     grace_seconds: Option<i32>,
-    /// How long the key stays held if its machine dies: at least 6s, by default the cluster's lease expiry.
-    /// The backend survives a cluster outage of half as long
+    /// How long the key stays held if its machine dies: at least 6s; by default 60s, unless the cluster's
+    /// --lease sets another expiry. The backend survives a cluster outage of half as long
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", BACKEND_TTL_MS_MIN..=u64::MAX))]
     ttl_ms: Option<u64>,
     /// When the backend counts as ready: once GET of /PATH succeeds, once it accepts connections (tcp), or at
@@ -109,7 +109,8 @@ struct How {
     /// Consecutive failures of --live that terminate the backend; by default 3
     #[arg(long, value_name = "NUMBER", requires = "live")]
     live_failures: Option<u32>,
-    /// Probe with a visitor's host name and headers; without --ready, wait for a status below 500
+    /// Send HTTP health checks with the host name and headers of a visitor's request; without --ready, the
+    /// backend is ready once GET / returns a status below 500 other than 400 and 421
     #[arg(long)]
     probe_as_visitor: bool,
     /// Use one token for all connections, valid until the backend terminates; it has no user and cannot be revoked

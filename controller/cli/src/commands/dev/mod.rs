@@ -88,7 +88,7 @@ pub(crate) struct DevArgs {
     /// Lease durations of a new cluster; the defaults are shown, but a value without renew= gets renew=30s
     #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     pub(crate) lease: Option<LeaseConfig>,
-    /// Longest --ttl of a key in a new cluster; by default the lease's expiry
+    /// Longest --ttl that a key may request in a new cluster; by default 60s, or the expiry= given in --lease
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
     pub(crate) max_ttl_ms: Option<u64>,
     /// Give each backend its own /tmp, terminals and network; needs root, and adds firewall rules to this

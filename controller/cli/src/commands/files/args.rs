@@ -219,7 +219,7 @@ pub(crate) struct RestoreArgs {
     /// Name of the save, or its id from `holdfast files history`; by default the last one
     #[arg(long, value_name = "SAVE")]
     pub(super) save: Option<SaveArg>,
-    /// Restore the newest kept save that was made by this time, in RFC 3339 with an offset, such as
+    /// Restore the newest remaining save that was made by this time, in RFC 3339 with an offset, such as
     /// 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,

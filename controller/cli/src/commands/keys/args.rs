@@ -150,9 +150,10 @@ Example:
     Wake(WakeArgs),
     /// Show a key's alarm, whether the key is held or free
     Alarm(KeyArgs),
-    /// List the keys that are kept or suspended, or whose alarm is due, with their state
+    /// List the keys that `keys keep` keeps running, that `keys prevent-renewal` has suspended, or whose
+    /// alarm is due, with their state
     Kept {
-        /// Only keys that are kept with this template
+        /// Only keys that are kept running with this template
         #[arg(long, value_name = "NAME")]
         template: Option<String>,
         #[command(flatten)]

@@ -72,8 +72,8 @@ pub(crate) struct RunArgs {
     /// Holder name shown in listings and watches, such as a leader's address; by default this host and process
     #[arg(long)]
     holder: Option<String>,
-    /// How long the key stays held if this machine dies; by default the cluster's lease expiry. The command
-    /// survives a cluster outage of half as long; below 6s, a change of leader may end the command
+    /// How long the key stays held if this machine dies; by default 60s, or the cluster's --lease expiry. The
+    /// command survives a cluster outage of half as long; below 6s, a change of leader may end the command
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 0..=u64::MAX))]
     ttl_ms: Option<u64>,
     #[command(flatten)]

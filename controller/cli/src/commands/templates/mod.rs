@@ -87,7 +87,8 @@ pub(crate) enum TemplatesCommand {
         /// Name of the template
         name: String,
     },
-    /// Delete a template and its alarms, unless a kept key names it. Its key URLs stop working; its backends keep running
+    /// Delete a template and its alarms, unless `keys keep` keeps a key running with it. Its key URLs stop
+    /// working; its backends keep running
     Delete {
         /// Name of the template
         #[arg(value_parser = checked("template", check_name))]
@@ -96,7 +97,8 @@ pub(crate) enum TemplatesCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Restart the kept keys that run older versions, one by one; rolls back if the newest version fails
+    /// Restart, one by one, the keys that `keys keep` keeps running and that run older versions; rolls back
+    /// if the newest version fails
     #[command(after_help = "Example:\n  holdfast templates roll app")]
     Roll(RollArgs),
 }
