@@ -1,7 +1,7 @@
 //! Certificates on the proxy socket.
 //!
 //! The controller sends the next [`CertificateUpdate`] only after the proxy has answered the last with a
-//! [`CertificateReport`]. A route therefore queues behind at most one update on the socket.
+//! [`CertificateReport`]. A route response therefore queues behind at most one update on the socket.
 
 use holdfast_types::SecretText;
 use serde::{Deserialize, Serialize};

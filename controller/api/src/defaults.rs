@@ -72,7 +72,7 @@ mod tests {
     use crate::files::FilesConfig;
     use serde::Deserialize;
 
-    /// The options that a controller gives a request.
+    /// Returns the `RunOptions` that a controller derives from `request`.
     fn requested(request: &Value) -> RunOptions {
         let mut config = SpawnConfig::deserialize(request).unwrap();
         choose_home(&mut config);

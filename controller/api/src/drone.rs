@@ -1,5 +1,5 @@
 //! Messages on the drone socket: JSON text frames, first the handshake and then externally tagged messages.
-//! "Extension" marks a field or message that Plane's protocol lacks.
+//! "Holdfast only" marks a field or message that is not in the API of Plane, on which this protocol is based.
 
 use crate::alarms::{AlarmQuery, AlarmReply};
 use crate::code::{CodeJob, CodeResult};
@@ -59,38 +59,38 @@ pub struct DroneHandshake {
     pub version: VersionInfo,
     /// The drone's name.
     pub name: String,
-    /// Extension: a random id for this run of the drone's process. Plane's own drones send none.
+    /// Holdfast only: a random id for this run of the drone's process. Plane's own drones send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Extension: a random id of the drone's data directory. A copy on another machine gets a different id.
+    /// Holdfast only: a random id of the drone's data directory. A copy on another machine gets a new id.
     /// A handshake must give both `incarnation` and `data_id`, or neither.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<String>,
-    /// Extension: the drone's labels and capacity.
+    /// Holdfast only: the drone's labels and capacity.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Extension: the drone supports per-key lease durations ([`crate::http::RunOptions::lease`]).
+    /// Holdfast only: the drone supports per-key lease durations ([`crate::http::RunOptions::lease`]).
     #[serde(default)]
     pub own_leases: bool,
-    /// Extension: the digest of the drone's backends, to resume without listing them. Needs `own_leases`.
+    /// Holdfast only: the digest of the drone's backends, to resume without listing them. Needs `own_leases`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backends_digest: Option<BackendsDigest>,
-    /// Extension: the drone can reassemble messages that are split into parts.
+    /// Holdfast only: the drone can reassemble messages that are split into parts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub parts: bool,
-    /// Extension: the drone's self-check results. Updates follow in [`MessageFromDrone::Condition`].
+    /// Holdfast only: the drone's self-check results. Updates follow in [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<DroneCondition>,
-    /// Extension: the drone supports [`MessageToDrone::Exec`].
+    /// Holdfast only: the drone supports [`MessageToDrone::Exec`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec: bool,
-    /// Extension: the drone supports a command's `cwd`, `env` and `timeout_ms`, and [`crate::bulk`].
+    /// Holdfast only: the drone supports a command's `cwd`, `env` and `timeout_ms`, and [`crate::bulk`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec_options: bool,
-    /// Extension: the drone handles [`MessageToDrone::ProbeControllers`] and `OpenTestPort`.
+    /// Holdfast only: the drone handles [`MessageToDrone::ProbeControllers`] and `OpenTestPort`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
-    /// Extension: the drone subscribes to [`MessageToDrone::ClusterAddresses`].
+    /// Holdfast only: the drone subscribes to [`MessageToDrone::ClusterAddresses`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses: bool,
 }
@@ -102,47 +102,48 @@ pub struct ControllerHandshake {
     pub version: VersionInfo,
     /// The controller's name.
     pub name: String,
-    /// Extension: the cluster's id. The drone terminates backends that belong to another cluster.
+    /// Holdfast only: the cluster's id. The drone terminates backends that belong to another cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Extension: the default lease durations, fixed when the cluster was formed.
+    /// Holdfast only: the default lease durations, fixed when the cluster was formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-    /// Extension: the longest ttl of any key, in milliseconds. Defaults to the expiry of `lease`.
+    /// Holdfast only: the cluster's cap on a key's ttl, in milliseconds. If absent, the cap is the default
+    /// ttl, `lease.expiry_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
-    /// Extension: the drone's last session is resumed, so the drone need not list its backends.
+    /// Holdfast only: the drone's last session is resumed, so the drone need not list its backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resumed: bool,
-    /// Extension: the controller reassembles split messages, if the drone also announced `parts`.
+    /// Holdfast only: the controller reassembles split messages, if the drone also announced `parts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub parts: bool,
-    /// Extension: the controller supports [`MessageFromDrone::Condition`].
+    /// Holdfast only: the controller supports [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conditions: bool,
-    /// Extension: the controller supports the messages in [`crate::files_socket`]. A drone announces its own
-    /// support in `condition.files`.
+    /// Holdfast only: the controller supports the messages in [`crate::files_socket`]. A drone announces its
+    /// own support in `condition.files`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
-    /// Extension: the controller supports [`FilesQuery::Commit`].
+    /// Holdfast only: the controller supports [`FilesQuery::Commit`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub small_saves: bool,
-    /// Extension: the controller supports [`MessageFromDrone::BackendReport`].
+    /// Holdfast only: the controller supports [`MessageFromDrone::BackendReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reports: bool,
-    /// Extension: the controller supports [`MessageFromDrone::AlarmQuery`].
+    /// Holdfast only: the controller supports [`MessageFromDrone::AlarmQuery`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alarms: bool,
-    /// Extension: the controller supports a proxy's `InUse` messages and [`crate::key_url::Verb::Find`].
+    /// Holdfast only: the controller supports a proxy's `InUse` messages and [`crate::key_url::Verb::Find`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
-    /// Extension: the controller supports [`crate::proxy::MessageFromProxy::Undelivered`].
+    /// Holdfast only: the controller supports [`crate::proxy::MessageFromProxy::Undelivered`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undelivered: bool,
-    /// Extension: the controller sends [`crate::proxy::MessageToProxy::Certificates`] on request.
+    /// Holdfast only: the controller sends [`crate::proxy::MessageToProxy::Certificates`] on request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certificates: bool,
-    /// Extension: the controller sends [`MessageToDrone::ClusterAddresses`] on request, before any action.
+    /// Holdfast only: on request, [`MessageToDrone::ClusterAddresses`] is sent before any action.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses: bool,
 }
@@ -154,11 +155,11 @@ pub enum MessageFromDrone {
     Heartbeat(Heartbeat),
     /// Renews one key (Plane's form).
     RenewKey(RenewKeyRequest),
-    /// Extension: renews several keys at once.
+    /// Holdfast only: renews several keys at once.
     RenewKeys(RenewKeysRequest),
     /// A backend's new state; repeated until [`MessageToDrone::AckEvent`].
     BackendEvent(BackendEvent),
-    /// Extension: a backend's new state, together with earlier startup states that the drone held back.
+    /// Holdfast only: a backend's new state, together with earlier startup states that the drone held back.
     BackendReport(BackendReport),
     /// The drone has persisted or executed the action. Plane's own drones acknowledge on receipt.
     AckAction {
@@ -167,31 +168,31 @@ pub enum MessageFromDrone {
     },
     /// A backend's [`crate::http::BackendMetrics`]. The session's controller keeps only the latest.
     BackendMetrics(Value),
-    /// Extension: this drone process is shutting down and takes no new backends. The next process with the
-    /// same name will take them again. Repeated until [`MessageToDrone::AckDraining`].
+    /// Holdfast only: this drone process is shutting down and takes no new backends. The next process with
+    /// the same name will take them again. Repeated until [`MessageToDrone::AckDraining`].
     Draining {},
-    /// Extension: reports which backends have open connections, and how long the others have been idle.
+    /// Holdfast only: reports which backends have open connections, and how long the others have been idle.
     /// Repeated until [`MessageToDrone::AckActivity`]. A fresh session first reports all backends.
     BackendActivity(BackendActivity),
-    /// Extension: one page of the list of all backends recorded on the drone's disk.
+    /// Holdfast only: one page of the list of all backends recorded on the drone's disk.
     Backends(BackendsPage),
-    /// Extension: log lines in response to [`MessageToDrone::ReadLogs`].
+    /// Holdfast only: log lines in response to [`MessageToDrone::ReadLogs`].
     Logs(LogLines),
-    /// Extension: the drone's self-check results have changed. Not acknowledged.
+    /// Holdfast only: the drone's self-check results have changed. Not acknowledged.
     Condition(DroneCondition),
-    /// Extension: a query about a key's files, answered by [`MessageToDrone::FilesReply`].
+    /// Holdfast only: a query about a key's files, answered by [`MessageToDrone::FilesReply`].
     FilesQuery(Numbered<FilesQuery>),
-    /// Extension: the response to [`MessageToDrone::FilesJob`].
+    /// Holdfast only: the response to [`MessageToDrone::FilesJob`].
     FilesJobDone(Numbered<JobResult>),
-    /// Extension: a backend's alarm request, answered by [`MessageToDrone::AlarmReply`].
+    /// Holdfast only: a backend's alarm request, answered by [`MessageToDrone::AlarmReply`].
     AlarmQuery(Numbered<AlarmQuery>),
-    /// Extension: the response to [`MessageToDrone::Exec`].
+    /// Holdfast only: the response to [`MessageToDrone::Exec`].
     ExecReply(Numbered<ExecResult>),
-    /// Extension: the response to a [`MessageToDrone::ProbeControllers`], and to all earlier ones.
+    /// Holdfast only: the response to a [`MessageToDrone::ProbeControllers`], and to all earlier ones.
     Reach(Numbered<Vec<UrlProbe>>),
-    /// Extension: the response to [`MessageToDrone::OpenTestPort`].
+    /// Holdfast only: the response to [`MessageToDrone::OpenTestPort`].
     TestPort(Numbered<Result<SocketAddr, String>>),
-    /// Extension: the response to [`MessageToDrone::CodeJob`].
+    /// Holdfast only: the response to [`MessageToDrone::CodeJob`].
     CodeJobDone(Numbered<CodeResult>),
 }
 
@@ -209,7 +210,7 @@ pub struct RenewKeyRequest {
     pub backend: String,
     /// The drone's clock, in milliseconds.
     pub local_time: i64,
-    /// Extension: the fencing token.
+    /// Holdfast only: the fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
 }
@@ -243,7 +244,7 @@ pub struct BackendEvent {
     pub state: BackendState,
     /// The drone's clock, in milliseconds.
     pub timestamp: i64,
-    /// Extension: the fencing token.
+    /// Holdfast only: the fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
 }
@@ -373,9 +374,9 @@ pub enum MessageToDrone {
     RenewKeyResponse(RenewKeyResponse),
     /// Answer to [`MessageFromDrone::RenewKeys`].
     RenewKeysResponse(RenewKeysResponse),
-    /// Extension: the controllers have durably recorded that the drone is shutting down.
+    /// Holdfast only: the controllers have durably recorded that the drone is shutting down.
     AckDraining {},
-    /// Extension: the activity is durably recorded, or none of its backends has an idle limit.
+    /// Holdfast only: the activity is durably recorded, or none of its backends has an idle limit.
     AckActivity {
         /// The `activity_id` of the [`BackendActivity`] that is acknowledged.
         activity_id: i64,
@@ -384,34 +385,34 @@ pub enum MessageToDrone {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         again: Vec<AskAgain>,
     },
-    /// Extension: requests the next page of backends or, after the last, confirms that the list took effect.
+    /// Holdfast only: requests the next page of backends or, after the last, confirms the list took effect.
     AckBackends {},
-    /// Extension: requests a backend's output.
+    /// Holdfast only: requests a backend's output.
     ReadLogs(ReadLogs),
-    /// Extension: the ports at the drone's address to which proxies may still route. Sent before any action
-    /// if the drone gave its `ip` in the socket URL.
+    /// Holdfast only: the ports at the drone's address to which proxies may still route. Sent before any
+    /// action if the drone gave its `ip` in the socket URL.
     RoutedPorts(RoutedPorts),
-    /// Extension: the response to [`MessageFromDrone::FilesQuery`].
+    /// Holdfast only: the response to [`MessageFromDrone::FilesQuery`].
     FilesReply(Numbered<Result<FilesReply, FilesFailure>>),
-    /// Extension: a job on a key's files, answered by [`MessageFromDrone::FilesJobDone`].
+    /// Holdfast only: a job on a key's files, answered by [`MessageFromDrone::FilesJobDone`].
     FilesJob(Numbered<FilesJob>),
-    /// Extension: the response to [`MessageFromDrone::AlarmQuery`].
+    /// Holdfast only: the response to [`MessageFromDrone::AlarmQuery`].
     AlarmReply(Numbered<AlarmReply>),
-    /// Extension: a request about a command in a backend, answered by [`MessageFromDrone::ExecReply`].
+    /// Holdfast only: a request about a command in a backend, answered by [`MessageFromDrone::ExecReply`].
     Exec(Numbered<ExecQuery>),
-    /// Extension: asks the drone to probe every known controller and reply with [`MessageFromDrone::Reach`].
+    /// Holdfast only: asks the drone to probe all known controllers and send [`MessageFromDrone::Reach`].
     ProbeControllers {
         /// The probe's number, which increases within a session.
         id: u64,
     },
-    /// Extension: replaces the drone's list of cluster addresses. Not acknowledged.
+    /// Holdfast only: replaces the drone's list of cluster addresses. Not acknowledged.
     ClusterAddresses(ClusterAddresses),
-    /// Extension: asks the drone to listen on a backend port for a minute, so proxies can test connectivity.
+    /// Holdfast only: asks the drone to listen on a backend port for a minute, for proxies to test.
     OpenTestPort {
         /// The request's id, which the drone repeats in [`MessageFromDrone::TestPort`].
         id: u64,
     },
-    /// Extension: a job on a template's code, answered by [`MessageFromDrone::CodeJobDone`].
+    /// Holdfast only: a job on a template's code, answered by [`MessageFromDrone::CodeJobDone`].
     CodeJob(Numbered<CodeJob>),
 }
 
@@ -456,12 +457,12 @@ pub struct ActionMessage {
     pub drone_id: i32,
     /// The action.
     pub action: Action,
-    /// Extension: the id of the [`BackendActivity`] that caused this idle termination. If the drone has seen
-    /// a connection since, it acknowledges the action without executing it.
+    /// Holdfast only: the id of the [`BackendActivity`] that caused this idle termination. If the drone has
+    /// seen a connection since, it acknowledges the action without executing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_as_of: Option<i64>,
-    /// Extension: the backend's fencing token, set when terminating a backend that never reported a state. If
-    /// the drone has no record of the backend, it reports it as terminated with this token, freeing the key.
+    /// Holdfast only: the backend's fencing token, set when terminating one that never reported a state.
+    /// A drone with no record of the backend reports it as terminated with this token, freeing the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_token: Option<u64>,
 }
@@ -477,8 +478,8 @@ pub enum Action {
         key: AcquiredKey,
         /// The connection token shared by all users of the backend, if it has one.
         static_token: Option<String>,
-        /// Extension: the id of the drone process whose clock the key's deadlines are on. After a restart the
-        /// drone has another id, and refuses the spawn.
+        /// Holdfast only: the id of the drone process whose clock the key's deadlines are on. After a restart
+        /// the drone has another id, and refuses the spawn.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         incarnation: Option<String>,
     },

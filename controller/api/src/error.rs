@@ -118,7 +118,7 @@ pub struct ErrorJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = ApiErrorKind)]
     kind: Option<ApiErrorKind>,
-    /// Extension: the exact, machine-readable reason.
+    /// Holdfast only: the exact, machine-readable reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = ApiErrorKind, required = true)]
     code: Option<ApiErrorKind>,

@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(parse(json!(1)).unwrap_err().field, "spawn_config.executable.mount");
     }
 
-    /// Linux would refuse the exec each time (`MAX_ARG_STRLEN`).
+    /// A string longer than Linux's `MAX_ARG_STRLEN` would make every `execve` fail.
     #[test]
     fn a_string_that_no_exec_takes_is_refused_by_its_field() {
         let fits = "x".repeat(EXEC_STRING_BYTES_MAX);

@@ -185,7 +185,7 @@ pub struct FilesRequest {
     /// it in place of `save`, and `forget` requires it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<String>,
-    /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339.
+    /// For `restore`, in place of `save`: the newest retained save that was made by this time, in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
     /// For `restore` and `import`: first terminate the key's backend, and wait until its files are saved.

@@ -2,7 +2,7 @@
 
 use http::header::{self, HeaderMap, HeaderName};
 
-/// The `Accept` value that requests a backend's output with [`OUTPUT_KEEP_ALIVE`] bytes during silences.
+/// The `Accept` value that requests a backend's output with [`OUTPUT_KEEP_ALIVE`] bytes while it is idle.
 pub const OUTPUT_WITH_KEEP_ALIVES: &str = "application/vnd.holdfast.output";
 /// Sent while a backend is quiet, so that proxies keep the connection open. It never occurs in UTF-8 output.
 pub const OUTPUT_KEEP_ALIVE: u8 = 0xff;

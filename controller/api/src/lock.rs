@@ -2,7 +2,7 @@
 //! `/ctrl/key/renew-round`, `/ctrl/key/release`, `/ctrl/key/withdraw` and `/ctrl/key/stop`.
 //!
 //! A program measures its deadlines on its own `CLOCK_BOOTTIME`, from when it sent the successful attempt. A
-//! slow network can therefore only make them early.
+//! slow network can therefore only make the deadlines earlier, which is safe.
 
 use crate::limits::{HOLDER_BYTES_MAX, WAIT_MS_MAX};
 use crate::schemas;
@@ -29,8 +29,8 @@ pub struct AcquireLock {
     /// The program's self-reported name, for display only.
     #[schema(value_type = schemas::Holder)]
     pub holder: String,
-    /// How long the key is held after each renewal, in milliseconds of cluster time. By default the cluster's
-    /// lease expiry, and at most the cluster's maximum ttl.
+    /// How long the key is held after each renewal, in milliseconds of cluster time. If absent, the cluster's
+    /// default ttl. It may not exceed the cluster's maximum ttl.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// How long to wait for a held key, in milliseconds; by default no wait. The client libraries honour any duration by sending
@@ -190,7 +190,7 @@ pub struct RenewLocks {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// All keys to renew under this `round` id, at most 3,000. An omitted key keeps its current expiry.
+    /// All keys to renew under this `round` id, at most 3,000. An omitted key is not renewed.
     #[schema(max_items = 3000)]
     pub keys: Vec<NamedLock>,
 }

@@ -170,7 +170,7 @@ pub struct ReportReceipt {
     pub settings: SettingsVersion,
     /// When the next report is due, in milliseconds.
     pub next_in_ms: u64,
-    /// The cluster's maximum ttl of a key, in milliseconds. A controller's machine records it for restores: a
+    /// The cluster's cap on a key's ttl, in milliseconds. A controller's machine records it for restores: a
     /// restored cluster must wait this long before it grants keys, and its backup may have an older value.
     pub max_ttl_ms: u64,
 }

@@ -1,5 +1,5 @@
 //! Messages on the proxy and DNS sockets: JSON text frames, first the handshake and then externally tagged
-//! messages. Plane's proxies and DNS servers use the same protocol; "Extension" marks Holdfast's additions.
+//! messages. Plane's proxies and DNS servers use the same protocol; "Holdfast only" marks what it lacks.
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
@@ -27,25 +27,25 @@ pub struct ProxyHandshake {
     pub version: VersionInfo,
     /// The name of the proxy or DNS server.
     pub name: String,
-    /// Extension: the proxy supports [`RouteInfo::save_token`]. Other proxies get no route that has one.
+    /// Holdfast only: the proxy supports [`RouteInfo::save_token`]. Other proxies get no route that has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves: bool,
-    /// Extension: the proxy supports [`RouteInfo::saves_always`]. Other proxies get no route with that flag.
+    /// Holdfast only: the proxy supports [`RouteInfo::saves_always`]. Others get no route with that flag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
-    /// Extension: the proxy handles [`MessageToProxy::ProbeControllers`] and `TryTestPorts`.
+    /// Holdfast only: the proxy handles [`MessageToProxy::ProbeControllers`] and `TryTestPorts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
-    /// Extension: the address at which the proxy serves visitors.
+    /// Holdfast only: the address at which the proxy serves visitors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
-    /// Extension: the proxy machine's addresses, which drones must allow to reach isolated backends.
+    /// Holdfast only: the proxy machine's addresses, which drones must allow to reach isolated backends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub interfaces: BTreeSet<IpAddr>,
-    /// Extension: the proxy serves HTTPS, and subscribes to [`MessageToProxy::Certificates`].
+    /// Holdfast only: the proxy serves HTTPS, and subscribes to [`MessageToProxy::Certificates`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certificates: bool,
-    /// Extension: the last [`CertificateUpdate::cursor`] that this process has applied.
+    /// Holdfast only: the last [`CertificateUpdate::cursor`] that this process has applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates_cursor: Option<String>,
 }
@@ -57,22 +57,23 @@ pub enum MessageFromProxy {
     RouteInfoRequest(RouteInfoRequest),
     /// Reports that the named backend is in use. Sent every few seconds for each such backend.
     KeepAlive(String),
-    /// A request for ordering the certificate of the cluster's domain.
+    /// A step in obtaining the ACME certificate of the cluster's domain.
     CertManagerRequest(CertManagerRequest),
-    /// Extension: requests a save of everything that a backend has written so far.
+    /// Holdfast only: requests a save of everything that a backend has written so far.
     SaveRequest(SaveRequest),
-    /// Extension: the token holders with open connections or cached routes. Sent every few seconds if the
+    /// Holdfast only: the token holders with open connections or cached routes. Sent every few seconds if the
     /// controller announced `closes`. It responds with [`MessageToProxy::Close`] if any were revoked.
     InUse(Vec<TokenHolder>),
-    /// Extension: the response to a [`MessageToProxy::ProbeControllers`], and to all earlier ones.
+    /// Holdfast only: the response to a [`MessageToProxy::ProbeControllers`], and to all earlier ones.
     Reach(Numbered<Vec<UrlProbe>>),
-    /// Extension: replaces [`ProxyHandshake::interfaces`].
+    /// Holdfast only: replaces [`ProxyHandshake::interfaces`].
     Interfaces(BTreeSet<IpAddr>),
-    /// Extension: replaces the proxy's list of delivery failures. The controller must announce `undelivered`.
+    /// Holdfast only: replaces the proxy's reported delivery failures. Sent only if the controller announced
+    /// `undelivered`.
     Undelivered(Vec<DeliveryFailure>),
-    /// Extension: the error, if any, for each address of [`MessageToProxy::TryTestPorts`].
+    /// Holdfast only: the error, if any, for each address of [`MessageToProxy::TryTestPorts`].
     TestPortsTried(Numbered<Vec<Option<String>>>),
-    /// Extension: the response to each [`MessageToProxy::Certificates`]. Also sent when the report changes.
+    /// Holdfast only: the response to each [`MessageToProxy::Certificates`]. Also sent on any change.
     Certificates(CertificateReport),
 }
 
@@ -137,7 +138,7 @@ pub enum MessageToProxy {
         token: String,
         /// `null` if the token is unknown or revoked, or if its backend is ending or has ended.
         route_info: Option<Box<RouteInfo>>,
-        /// Extension: why `route_info` is `null`.
+        /// Holdfast only: why `route_info` is `null`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<NoRoute>,
     },
@@ -148,7 +149,7 @@ pub enum MessageToProxy {
         /// The backend.
         backend: String,
     },
-    /// Extension: the token of a [`crate::key_url::Verb::Check`] is valid.
+    /// Holdfast only: the token of a [`crate::key_url::Verb::Check`] is valid.
     TokenValid {
         /// The text of the [`crate::key_url::Question`] that this answers.
         token: String,
@@ -160,35 +161,35 @@ pub enum MessageToProxy {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         allowed_origins: Vec<String>,
     },
-    /// Extension: a template's backend is about to terminate, and should get no new key URL requests. Sent
-    /// only to proxies that have looked up a key URL.
+    /// Holdfast only: a template's backend is about to terminate, and should get no new key URL requests.
+    /// Sent only to proxies that have looked up a key URL.
     BackendEnding {
         /// The backend.
         backend: String,
     },
-    /// Extension: why a key URL lookup has no route yet. Resent if that changes or the proxy asks again.
+    /// Holdfast only: why a key URL lookup has no route yet. Resent if that changes or the proxy asks again.
     KeyWaits {
         /// The text of the pending [`crate::key_url::Question`].
         token: String,
         /// The reason to report to a request that times out.
         reason: NoRoute,
     },
-    /// Extension: the response to [`MessageFromProxy::SaveRequest`].
+    /// Holdfast only: the response to [`MessageFromProxy::SaveRequest`].
     SaveResponse {
         /// The number of the request.
         id: u64,
         /// Whether everything that the backend wrote before the request is committed. `false` means unknown.
         saved: bool,
     },
-    /// Extension: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked.
+    /// Holdfast only: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked.
     Close(Vec<TokenHolder>),
-    /// Extension: additional hosts that serve connect URLs after a change of the cluster's domain.
+    /// Holdfast only: additional hosts that serve connect URLs after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
-    /// Extension: certificate changes, sent only to a proxy that has announced `certificates`.
+    /// Holdfast only: certificate changes, sent only to a proxy that has announced `certificates`.
     Certificates(CertificateUpdate),
-    /// Extension: asks the proxy to try drones' test ports and send [`MessageFromProxy::TestPortsTried`].
+    /// Holdfast only: asks the proxy to try drones' test ports and send [`MessageFromProxy::TestPortsTried`].
     TryTestPorts(Numbered<Vec<SocketAddr>>),
-    /// Extension: asks the proxy to probe every known controller and reply with [`MessageFromProxy::Reach`].
+    /// Holdfast only: asks the proxy to probe all known controllers and send [`MessageFromProxy::Reach`].
     ProbeControllers {
         /// The probe's number, which increases within a session.
         id: u64,
@@ -223,31 +224,31 @@ pub struct RouteInfo {
     pub user_data: Option<Value>,
     /// If set, the token is valid only below this subdomain of the cluster.
     pub subdomain: Option<String>,
-    /// Extension: the ttl of the backend's key, in milliseconds; by default the cluster's lease expiry.
+    /// Holdfast only: the ttl of the backend's key, in milliseconds; if absent, the cluster's default ttl.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Extension: if true, a route without `subdomain` works only on the cluster's own host name. It is
+    /// Holdfast only: if true, a route without `subdomain` works only on the cluster's own host name. It is
     /// refused on the cluster's subdomains, which may belong to other backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_host: bool,
-    /// Extension: if set, responses to methods other than GET, HEAD and OPTIONS must wait for a
+    /// Holdfast only: if set, responses to methods other than GET, HEAD and OPTIONS must wait for a
     /// [`SaveRequest`] with this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save_token: Option<u64>,
-    /// Extension: with a `save_token`, all bytes from the backend must wait for a save, including on GET
+    /// Holdfast only: with a `save_token`, all bytes from the backend must wait for a save, including on GET
     /// requests and upgraded connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
-    /// Extension: the backend's `HOLDFAST_PROXY_SECRET`, which the proxy sends in `x-verified-proxy-secret`.
+    /// Holdfast only: the backend's `HOLDFAST_PROXY_SECRET`, passed to it in `x-verified-proxy-secret`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy_secret: Option<String>,
-    /// Extension: for a key URL, the origins that may frame and call it, exactly as browsers write them.
+    /// Holdfast only: for a key URL, the origins that may frame and call it, exactly as browsers write them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_origins: Vec<String>,
-    /// Extension: the [`crate::key_url::label`] of the backend's key, which scopes the backend's cookies.
+    /// Holdfast only: the [`crate::key_url::label`] of the backend's key, which scopes the backend's cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
-    /// Extension: how the proxy names this token in [`MessageFromProxy::InUse`]. Absent for a static token.
+    /// Holdfast only: identifies this token in [`MessageFromProxy::InUse`]. Absent for a static token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
 }
@@ -266,7 +267,7 @@ pub enum NoRoute {
     Ended,
     /// The token belongs to another key's URL.
     WrongHost,
-    /// The key is in other use: held with another tag, or held or kept running without the URL's template.
+    /// The key is held with another tag, or is held or kept running without the URL's template.
     Held,
     /// The key is free, and an operator has suspended its starts.
     Suspended,

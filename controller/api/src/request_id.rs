@@ -1,4 +1,4 @@
-//! The ids by which callers name their requests in logs.
+//! Request ids (`x-request-id`), which callers supply to find their requests in logs.
 
 use crate::http::REQUEST_ID_HEADER;
 use holdfast_types::FieldError;

@@ -1,4 +1,4 @@
-//! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs.
+//! Bodies of `/ctrl/templates`, and of the routes that keep a key running or issue key URLs.
 
 use crate::http::SpawnConfig;
 use crate::key_settings::check_variable;
@@ -286,7 +286,8 @@ pub struct KeptKeyInfo {
     /// The backend that holds the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<KeptBackend>,
-    /// Number of consecutive most recent backends that terminated within 10 s of starting, or failed before they were ready.
+    /// How many backends in a row terminated within 10 s of starting, or failed before they were ready. The
+    /// backoff before the next start grows with this count.
     pub quick_ends: u32,
     /// The most recently terminated backend. Its status and output show why it terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -294,10 +295,10 @@ pub struct KeptKeyInfo {
     /// For a free key, the milliseconds of backoff that remain before its next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_in_ms: Option<u64>,
-    /// Why the key is not running, in human-readable form. Absent if a ready backend or a program holds it.
+    /// Why the key is not running, in human-readable form. Absent if a ready backend or a lock holder has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Number of consecutive most recent backends that exited or failed soon after their start.
+    /// How many of the latest backends in a row exited or failed soon after their start.
     #[serde(default)]
     pub crashes: u32,
     /// Whether the key is kept running only because its alarm is due.
@@ -329,7 +330,7 @@ pub struct KeptBackend {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeptKeyPage {
-    /// The kept keys on this page.
+    /// The keys on this page, each of which is kept running or suspended.
     pub keys: Vec<KeptKeyInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
