@@ -234,7 +234,8 @@ impl<'a> Maintenance<'a> {
         Ok(maintenance)
     }
 
-    /// Maintains the marker and claims. Returns an error once the directory has to be reopened.
+    /// Periodically writes the replica's progress to its marker file, and checks the claims that say which
+    /// cluster owns the file store. Returns an error once the replica's directory has to be reopened.
     async fn run(&mut self) -> Result<!> {
         let own = &self.completer.own;
         let mut checked_at = Instant::now();

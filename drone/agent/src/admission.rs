@@ -1,11 +1,11 @@
-//! Decides which spawns a drone accepts. Does no IO.
+//! Decides which spawns (a controller's orders to start a backend) a drone accepts. Does no IO.
 //!
 //! Invariants:
 //!
-//! 1. A drone process starts a backend id at most once. An accepted id is remembered until its spawn's
-//!    `soft_terminate_at`, even after the backend has ended, since a lagging controller may resend the spawn.
-//!    A later duplicate is refused because it is past its deadline, or because the backend's directory
-//!    exists. A spawn that was reported without a directory is remembered until any duplicate is too late.
+//! 1. A drone process starts a backend id at most once, although a lagging controller may resend the spawn.
+//!    The id is remembered until the spawn's `soft_terminate_at`, even if the backend has ended. After that,
+//!    a duplicate is refused because its deadline has passed or the backend's directory exists. A spawn that
+//!    failed without leaving a directory is remembered longer, until any duplicate is past its deadline.
 //! 2. A spawn is not started after its `soft_terminate_at`, or with deadlines from another process's clock.
 //! 3. Only a spawn with deadlines from this process's clock may be reported as ended. An earlier process may
 //!    have started any other, which would still run under its guard.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The longest round trip between members at which the cluster is sure to make progress, plus a margin.
+/// The round-trip time above which elections treat a member's link to a peer or to a quorum as slow. It is
+/// the longest round trip at which the cluster is sure to make progress, plus a margin.
 pub const NEAR: Duration = Duration::from_millis(600);
 
 /// The configured election timeout.

@@ -32,7 +32,7 @@ pub struct InitRequest {
     /// The members' peer addresses, which get the ids 1..n in order unless given as `ID=HOST:PORT`.
     pub members: Vec<String>,
     pub lease: LeaseConfig,
-    /// The longest ttl that a key may have. Defaults to the lease's expiry.
+    /// The longest ttl that a key may have. If `None`, the limit is the default ttl, `lease.expiry_ms`.
     pub max_ttl_ms: Option<u64>,
     /// Hexadecimal SHA-256 of the first access token's secret. `None` for a cluster without access tokens.
     pub admin_digest: Option<String>,

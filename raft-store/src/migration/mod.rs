@@ -39,7 +39,9 @@ pub fn why_not_serving(level: u32) -> String {
     )
 }
 
-/// Returns the format level that a restore writes. If it is too old, the cluster raises it when it starts.
+/// Returns the format level of a restored cluster: the backup's level, raised to support per-key ttls if
+/// `has_ceiling` (the maximum ttl exceeds the default ttl). If the result is below `FORMAT_LEVEL_MIN`, the
+/// cluster raises its level when it starts.
 pub fn restored_level(of_backup: u32, has_ceiling: bool) -> u32 {
     if has_ceiling { old_levels::with_ceiling(of_backup) } else { of_backup.max(FORMAT_LEVEL_FIRST) }
 }

@@ -35,8 +35,8 @@ pub struct RestoreOrigin {
 }
 
 impl RestoreOrigin {
-    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. Both readings come
-    /// from the restored cluster, so it does no harm if the old cluster's clock is set differently.
+    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. `wall_ms` and
+    /// `index` both come from the restored cluster's clocks, so skew against the old cluster does no harm.
     pub fn aged_by(self, wall_ms: u64) -> Self {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }

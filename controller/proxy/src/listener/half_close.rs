@@ -78,7 +78,8 @@ impl HalfClose {
         self.is_flushed && !Requests::any(&self.requests.unfinished)
     }
 
-    /// Records a write, and returns whether its first byte was already sent as the probe.
+    /// Records a write. Returns true if the caller must skip the first byte: the `H` of `HTTP/`, which was
+    /// sent early to test whether a half-closed client is still there.
     fn begin_write(&mut self) -> bool {
         self.is_flushed = false;
         if !self.resets && self.requests.must_reset.load(Ordering::Relaxed) {

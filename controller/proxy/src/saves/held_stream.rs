@@ -23,7 +23,8 @@ pub(crate) struct HeldStream<S> {
     /// The unread rest of the last piece that `gate` released once the backend's files were saved.
     saved: Bytes,
     has_ended: bool,
-    /// A read error, reported after the buffered bytes. It confirms no write, so it waits for no save.
+    /// An error from reading the backend, returned after the buffered bytes. Unlike EOF it is not held until
+    /// the backend's files are saved, because a client cannot take an error as confirmation of its writes.
     failure: Option<io::Error>,
 }
 

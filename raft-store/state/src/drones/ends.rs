@@ -94,7 +94,8 @@ pub(super) fn record_state(
         judge_first_start(cx, id, backend)?;
         judge_unproven(cx, id, backend)?;
     }
-    // An idle termination cannot be cancelled once the backend is terminating.
+    // `ends_as_idle` lets new activity cancel the order to terminate an idle backend. Clear it once the
+    // backend has begun to terminate, since it is then too late to cancel.
     backend.ends_as_idle &= status < BackendStatus::Terminating;
     if status == BackendStatus::Terminated {
         cx.txn.delete(Table::DroneBackends, row_keys::drone_backend(backend.drone.id, id));

@@ -200,7 +200,8 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
 }
 
 /// Returns a refusal if a change of template version must wait until the key's files are saved or restored.
-/// If the wait is not expected to be brief, the proposer starts the current version instead of one on trial.
+/// If a version on trial is refused with `is_brief` false, the controller does not wait for that version,
+/// and places the start as if there were no trial.
 fn deploy_refusal(
     view: &View<impl ReadState>,
     key: &KeyConfig,
