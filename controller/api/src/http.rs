@@ -61,13 +61,13 @@ pub struct BackendStatusMessage {
     pub exit_error: Option<bool>,
     /// When the controllers recorded this status, in milliseconds of cluster time.
     pub time: u64,
-    /// Extension: the backend's exit code, or 128 + the signal number if a signal terminated it.
+    /// Holdfast only: the backend's exit code, or 128 + the signal number if a signal terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// Extension: the signal that terminated the backend.
+    /// Holdfast only: the signal that terminated the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// Extension: why the backend was not started or did not become ready, in human-readable form.
+    /// Holdfast only: why the backend was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -95,7 +95,7 @@ pub struct ClusterState {
 /// A drone in Plane's format; ages in whole seconds.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneState {
-    /// Whether the drone can get backends: it has a recent heartbeat, and is not still claiming a file store.
+    /// Whether the drone can get backends: it has a recent heartbeat, and is not opening a new file store.
     pub ready: bool,
     /// Whether the drone accepts no new backends, because it is being drained or is shutting down.
     pub draining: bool,
@@ -103,7 +103,8 @@ pub struct DroneState {
     pub last_heartbeat_age: i64,
     /// Number of backends that have not terminated.
     pub backend_count: u64,
-    /// Extension: when the drone's remaining backends are asked to terminate, in milliseconds of cluster time.
+    /// Holdfast only: when the drone's remaining backends are asked to terminate, in milliseconds of cluster
+    /// time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<u64>,
     /// The drone's name, version and controller.
@@ -134,8 +135,8 @@ pub enum NodeName {
     Proxy(String),
 }
 
-/// POST `/ctrl/c/{cluster}/d/{drone}/drain`. The entire body is a Holdfast extension. Without it, the drone accepts no new
-/// backends and keeps its existing ones.
+/// POST `/ctrl/c/{cluster}/d/{drone}/drain`. Holdfast only: the entire body. Without a body, the drone
+/// accepts no new backends and keeps its existing ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainRequest {
     /// Delay before the remaining backends are asked to terminate, in milliseconds of cluster time. If absent, a previously set
@@ -183,7 +184,8 @@ pub struct LostRequest {
 pub struct DrainResult {
     /// Whether anything changed.
     pub updated: bool,
-    /// Extension: for a drain, the number of the drone's backends that have not terminated, plus its `unsaved_files`.
+    /// Holdfast only: for a drain, the number of the drone's backends that have not terminated, plus its
+    /// `unsaved_files`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining: Option<u64>,
 }
@@ -199,7 +201,7 @@ pub struct RevokeRequest {
     pub user: String,
 }
 
-/// A key's name without its tag: body of `/ctrl/key/prevent-renewal` and the like.
+/// A key's name and namespace, without a tag: the body of `/ctrl/key/prevent-renewal` and the like.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct KeyName {
     /// The key's name.
@@ -427,7 +429,7 @@ pub struct DroneInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_heartbeat_age_ms: Option<u64>,
     /// How much faster the drone's clock runs than its controller's, in parts per million; absent until
-    /// measured. Leases allow for 5 %.
+    /// measured. Leases tolerate a clock drift of 5 %.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_error_ppm: Option<i32>,
     /// The version reported in the drone's handshake.

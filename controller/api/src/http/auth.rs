@@ -2,7 +2,7 @@
 
 use holdfast_types::FieldError;
 
-/// The significant digits that identify a 64-bit float.
+/// The number of significant decimal digits that suffices to identify any 64-bit float.
 const FLOAT_DIGITS_MAX: usize = 17;
 
 /// Checks that every number in `json` reaches the backend without rounding.

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClockOffsets {
-    /// The offsets, oldest first. The first also applies to all earlier times.
+    /// The wall clock's offsets from cluster time, oldest first. The first also applies to all earlier times.
     pub offsets: Vec<ClockOffset>,
 }
 

@@ -42,7 +42,7 @@ pub struct ClusterInfo {
     pub members: Vec<MemberInfo>,
     /// State checksum at a fixed log index.
     pub checksum: Checksum,
-    /// How the replicas' checksums compare.
+    /// Whether the replicas' state checksums agree.
     #[serde(default)]
     pub checksum_agreement: ChecksumAgreement,
     /// Lease durations; absent before the cluster is formed.
@@ -56,7 +56,7 @@ pub struct ClusterInfo {
     /// The round trip to each member that responds to this controller, itself included, if measured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub round_trips: Vec<RoundTrip>,
-    /// Why this controller has no usable leader. Without one, only `consistency=local` is served.
+    /// Why this controller has no usable leader. Without a leader, only `consistency=local` is served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_leader: Option<NoLeaderReason>,
     /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed.
@@ -117,11 +117,11 @@ pub struct MemberInfo {
     /// Whether the member has responded to the leader recently; reported only by the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<bool>,
-    /// Last log index known to this controller.
+    /// The member's last log index, if known to this controller.
     pub last_log: Option<u64>,
-    /// Applied index; only for the responding replica.
+    /// The last log index that the member has applied; present only for the responding controller.
     pub applied: Option<u64>,
-    /// Entries behind the leader, if known to this controller.
+    /// The number of log entries by which the member trails the leader, if known to this controller.
     pub lag: Option<u64>,
 }
 
@@ -170,8 +170,9 @@ pub struct InitCluster {
     /// Lease durations; the defaults if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-    /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It
-    /// can be raised later. After a restore no key can be acquired for this long.
+    /// The maximum TTL of a key, in milliseconds: at least the default TTL (`lease.expiry_ms`), which applies
+    /// if absent, and at most one day. It can be raised later. After a restore no key can be acquired for
+    /// this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
 }
@@ -264,7 +265,7 @@ pub struct Checksum {
 }
 
 impl Checksum {
-    /// The checksum `value` at `index`.
+    /// Creates a checksum from the number `value`, taken at log index `index`.
     pub fn new(index: u64, value: u64) -> Self {
         Self { index, value: format!("{value:016x}") }
     }
@@ -285,13 +286,13 @@ impl Checksum {
 /// How the replicas' checksums compare, as the responding replica sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChecksumAgreement {
-    /// `waiting` (too few are known), `agrees` (a majority has this replica's), `undecided` (they differ, and too few
-    /// are known), `split` (they differ and no majority agrees: no key is acquired until an operator decides) or
-    /// `minority` (this replica's state is wrong).
+    /// `waiting` (too few checksums are known), `agrees` (a majority has this replica's checksum),
+    /// `undecided` (the checksums differ, and too few are known), `split` (they differ and no majority
+    /// agrees: no key is acquired until an operator decides) or `minority` (this replica's state is wrong).
     pub state: String,
-    /// Log index of the comparison.
+    /// The log index at which the replicas' state checksums were compared; 0 while `state` is `waiting`.
     pub index: u64,
-    /// Members' checksums at that index, if they differ and no majority agrees.
+    /// Each member's state checksum at `index`, if they differ and no majority agrees.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<MemberChecksum>,
     /// Other members whose checksum differs from that of the majority.

@@ -40,28 +40,31 @@ pub struct ConnectRequest {
     #[serde(default)]
     #[schema(value_type = schemas::UserData)]
     pub auth: Map<String, Value>,
-    /// Extension: how long to wait for a key whose backend is terminating, or for drones that are still connecting, in milliseconds.
-    /// By default 40 s, which outlasts the default grace period; capped at two minutes.
+    /// Holdfast only: how long to wait for a key whose backend is terminating, or for drones that are still
+    /// connecting, in milliseconds. By default 40 s, which outlasts the default grace period; capped at two
+    /// minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
-    /// Extension: how long the connection token is valid, in milliseconds; by default an hour.
-    /// Rejected if the backend has a static token.
+    /// Holdfast only: how long the connection token is valid, in milliseconds; by default an hour. Rejected
+    /// if the backend has a static token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
     pub token_ttl_ms: Option<u64>,
-    /// Extension: the template to start if the key is free, in place of `spawn_config`.
+    /// Holdfast only: the template to start if the key is free, in place of `spawn_config`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::TemplateName>)]
     pub template: Option<String>,
-    /// Extension: requests a `key_url` that is valid for this many milliseconds. Needs a `template` with a `key_domain`.
+    /// Holdfast only: requests a `key_url` that is valid for this many milliseconds. Needs a `template` with
+    /// a `key_domain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
     pub key_url_ttl_ms: Option<u64>,
 }
 
 impl ConnectRequest {
-    /// Creates a connect to the key `name` in the default namespace. [`Self::default`] asks for a random key.
+    /// Creates a connect request for the key `name` in the default namespace. [`Self::default`] asks for a
+    /// random key.
     pub fn new(name: impl Into<String>) -> Self {
         Self::default().with_key(KeyConfig { name: name.into(), ..KeyConfig::default() })
     }
@@ -144,41 +147,43 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = Option<schemas::Subdomain>)]
     pub subdomain: Option<String>,
-    /// Extension: schedule only on drones with these labels.
+    /// Holdfast only: schedule only on drones with these labels.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
-    /// Extension: time between SIGTERM and SIGKILL in a requested termination; by default 30.
+    /// Holdfast only: seconds between SIGTERM and SIGKILL in a requested termination; by default 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub grace_seconds: Option<u32>,
-    /// Extension: how long a requested termination waits for open connections before SIGTERM; by default 10 in
-    /// a template, and otherwise 0.
+    /// Holdfast only: how many seconds a requested termination waits for open connections before SIGTERM; by
+    /// default 10 in a template, and otherwise 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub drain_seconds: Option<u32>,
-    /// Extension: a backend that is not ready within this time after starting is terminated; by default 300.
+    /// Holdfast only: a backend that is not ready within this many seconds after starting is terminated; by
+    /// default 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ReadySeconds>)]
     pub ready_timeout_seconds: Option<u32>,
-    /// Extension: the readiness check. By default any HTTP response to `HEAD /` counts as ready, unless
+    /// Holdfast only: the readiness check. By default any HTTP response to `HEAD /` counts as ready, unless
     /// `probe_as_visitor` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
-    /// Extension: the longest time for which a dead machine blocks the key; by default the cluster's lease expiry.
-    /// A value above the cluster's maximum TTL is lowered to that.
+    /// Holdfast only: the key's TTL, which is the longest time for which a dead machine blocks the key. If
+    /// absent, the cluster's default TTL applies. A value above the cluster's maximum TTL is lowered to that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::BackendTtlMs>)]
     pub ttl_ms: Option<u64>,
-    /// Extension: a ready backend that fails this check is terminated.
+    /// Holdfast only: a ready backend that fails this check is terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
-    /// Extension: whether HTTP probes look like a visitor's requests, with a host name of the key and the proxy's
-    /// headers. Without `ready`, the backend is then ready once `GET /` returns a status below 500 other than
-    /// 400 and 421. By default true in a template, and otherwise false.
+    /// Holdfast only: whether HTTP probes look like a visitor's requests, with a host name of the key and the
+    /// proxy's headers. Without `ready`, the backend is then ready once `GET /` returns a status below 500
+    /// other than 400 and 421. By default true in a template, and otherwise false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe_as_visitor: Option<bool>,
-    /// Extension: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`.
+    /// Holdfast only: gives the key a directory that follows it from drone to drone. Cannot be combined with
+    /// `executable.mount`.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -186,11 +191,11 @@ pub struct SpawnConfig {
     )]
     #[schema(value_type = Option<FilesSetting>)]
     pub files: Option<FilesConfig>,
-    /// Extension: the operations that the backend may request on its socket. `alarm` is only for templates.
+    /// Holdfast only: the operations that the backend may request on its socket. `alarm` needs a template.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Permission>,
-    /// Extension, only for templates: the destinations that the backend may connect to. It then starts only on a
-    /// drone with `--isolate-backends`.
+    /// Holdfast only: the destinations that the backend may connect to; templates only. If set, the backend
+    /// starts only on a drone with `--isolate-backends`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
 }
@@ -299,34 +304,35 @@ pub struct ConnectResponse {
     pub status_url: String,
     /// The drone that the backend runs on.
     pub drone: Option<String>,
-    /// Extension: the key, with a generated name if the request had none.
+    /// Holdfast only: the key, with a generated name if the request had none.
     #[serde(default)]
     #[schema(required = true)]
     pub key: KeyConfig,
-    /// Extension: the fencing token of the acquisition.
+    /// Holdfast only: the fencing token with which the backend acquired the key.
     #[serde(default)]
     #[schema(required = true)]
     pub fencing_token: u64,
-    /// Extension: the address of a ready backend.
+    /// Holdfast only: the address of a ready backend.
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
-    /// Extension: the TTL of the key in milliseconds, as set by the connect request that started the backend.
+    /// Holdfast only: the key's TTL in milliseconds, as set by the connect request that started the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Extension: when the connection token expires, in milliseconds of cluster time. Absent for a static token, which never expires.
+    /// Holdfast only: when the connection token expires, in milliseconds of cluster time. Absent for a static
+    /// token, which never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_expires_at_ms: Option<u64>,
-    /// Extension: echoes the `template` of the request.
+    /// Holdfast only: echoes the `template` of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// Extension: a URL that belongs to the key, and starts the template whenever the key is free.
+    /// Holdfast only: a URL that belongs to the key, and starts the template whenever the key is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url: Option<String>,
-    /// Extension: when the key URL expires, in milliseconds of cluster time.
+    /// Holdfast only: when the key URL expires, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url_expires_at: Option<u64>,
-    /// Extension: set if the backend has the key's files.
+    /// Holdfast only: set if the backend has the key's files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesConfig>,
 }
