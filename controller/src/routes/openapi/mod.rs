@@ -51,7 +51,7 @@ fn introduction() -> String {
          - Responses carry the cluster's id in `x-holdfast-cluster`. Send that header back: another cluster then refuses \
          the request with 421, and does nothing. If it is a restored cluster, `x-holdfast-restored-from` names its origin.\n\
          - An unknown path returns 404, and an unsupported method returns 405.\n\
-         - \"Extension\" marks what Holdfast adds to a type in Plane's API."
+         - \"Holdfast only\" marks an addition to a type in Plane's API."
     )
 }
 
