@@ -45,7 +45,8 @@ pub struct ReplicaMetrics {
 }
 
 impl BuiltInStore {
-    /// Runs the store's thread until `stopping` is cancelled. Without `settings`, it has no replica itself.
+    /// Starts the store's thread, which runs until `stopping` is cancelled. Without `settings`, this
+    /// controller keeps no replica, and uses only those of the other members.
     pub fn start(
         raft: Arc<dyn RaftNode>,
         settings: Option<ReplicaSettings>,
@@ -154,7 +155,8 @@ impl BuiltInStore {
         self.run(async move |this| this.quorum.get(folder, name, range).await).await
     }
 
-    /// Lists a folder's sizes by name as JSON, so that the API's threads need not encode a long listing.
+    /// Returns a JSON map from the name of each object in `folder` to its size. The store's thread encodes
+    /// it, so that a long listing does not occupy the API's threads.
     pub async fn list(&self, folder: Folder) -> Result<Vec<u8>> {
         self.run(async move |this| {
             Ok(serde_json::to_vec(&this.quorum.list_adopted(folder).await?).unwrap_or_default())
@@ -162,7 +164,7 @@ impl BuiltInStore {
         .await
     }
 
-    /// Returns the store's owner, according to the claims on a majority of the replicas.
+    /// Returns which cluster owns the store, according to the owner records on a majority of the replicas.
     pub async fn owner(&self) -> Result<Owner> {
         self.run(async move |this| Ok(Store::of("", this.quorum).owner().await?)).await
     }
@@ -172,12 +174,13 @@ impl BuiltInStore {
         self.run(async move |this| this.survey.scrub_now().await).await
     }
 
-    /// Polls all members, and counts a replica as complete only if it has every save applied here.
+    /// Polls all members for the status. A complete replica must have every save in this node's Raft state.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
         self.run(async move |this| this.survey.exact_status().await).await
     }
 
-    /// Polls all members, tolerating a few seconds of lag. Returns `None` unless the store is in use.
+    /// Polls all members for the status. A replica that is a few seconds behind still counts as complete.
+    /// Returns `None` if polling fails, or if the cluster keeps no saves in the built-in store.
     pub async fn status(&self) -> Option<FilesStatus> {
         self.survey.record().ok()??;
         let reports = self.run(async move |this| this.survey.poll_reports().await).await.ok()?;
@@ -189,12 +192,13 @@ impl BuiltInStore {
         self.survey.recent_status(None)
     }
 
-    /// Returns why the promotion or removal of `member`, which makes `next` the voters, must wait.
+    /// Returns why promoting or removing `member` must wait, if it must. `next` is the resulting voter set.
     pub fn objection(&self, member: u64, next: &[u64]) -> Option<String> {
         self.survey.objection(member, next).unwrap_or_else(|error| Some(error.to_string()))
     }
 
-    /// Takes the store over, and returns the claimed epoch. The caller must record the epoch in the log.
+    /// Makes this cluster the owner of the saves that an earlier cluster left in the files directories.
+    /// Returns the new ownership epoch, which the caller must record in the Raft log.
     pub async fn take_over(
         &self,
         accepts_loss: bool,

@@ -181,7 +181,8 @@ impl Survey {
         Some(status(&record.voters, wanted, reports.as_ref().or(surveyed.reports.as_ref().map(|it| &it.1))?))
     }
 
-    /// Returns why promoting or removing `member`, which makes `next` the voters, must wait. Sends nothing.
+    /// Returns why promoting or removing `member` must wait, if it must. `next` is the resulting voter set.
+    /// Uses the reports of the last background poll, and sends no request itself.
     pub fn objection(&self, member: u64, next: &[u64]) -> Result<Option<String>> {
         let now_ms = self.quorum.peers.raft.cluster_time_ms();
         let Some(record) = self.record()? else { return Ok(None) };
@@ -261,7 +262,7 @@ fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
             complete: has_all && report.problem.is_none() && report.damaged_objects == 0,
             bytes: report.bytes,
             room_bytes: report.room_bytes,
-            // Report no backlog for a caught-up replica, since an often-saved key always has some.
+            // Hide the backlog of a replica that has reached `wanted`: with frequent saves it is never empty.
             lacking_keys: if has_all { 0 } else { report.progress.lacking_keys },
             lacking_bytes: if has_all { 0 } else { report.progress.lacking_bytes },
             damaged_objects: report.damaged_objects,

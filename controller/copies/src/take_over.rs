@@ -1,4 +1,5 @@
-//! Adopts an earlier cluster's directories: replicates each key's newest save, and claims the store.
+//! A take-over makes this cluster the owner of the files directories that an earlier cluster left. It copies
+//! each key's newest complete save to a majority, and then writes this cluster's id into the directories.
 
 use crate::error::ReplicaError;
 use crate::own::OPENING;
@@ -24,10 +25,10 @@ use std::time::Duration;
 
 const OPENING_POLL: Duration = Duration::from_millis(500);
 const OPENING_POLLS_MAX: usize = 10;
-/// Maximum polls (half an hour) while a controller measures a copied-in directory before opening it.
+/// Maximum polls (half an hour) while a controller opens a copied-in directory and sums its files' sizes.
 const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
-/// Maximum number of rolled back keys, and of checkpoint problems, that a take-over plan lists.
+/// Limits two lists in a dry run's result: keys that would lose their newest save, and checkpoint problems.
 const ROLLBACKS_MAX: usize = 10_000;
 /// Maximum attempts to commit the save chosen for a key. An attempt fails if the voters changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
@@ -64,9 +65,9 @@ struct Directories {
 struct KeyChoice {
     key: KeyConfig,
     save: Option<Save>,
-    /// The replicas that have confirmed the save.
+    /// The replicas that have reported that they store all of `save`.
     replicas: Vec<ReplicaId>,
-    /// A save newer than the chosen one, which the key's record or a directory knows of but is incomplete.
+    /// The key's newest known save, if it could not be chosen because some of its objects are missing.
     lost: Option<SaveId>,
     /// Problems with the key's checkpoints, for the operator.
     problems: Vec<String>,
@@ -91,7 +92,7 @@ impl TakeOver {
         })
     }
 
-    /// Takes the store over, and returns the claimed epoch. The caller must record the epoch in the log.
+    /// Makes this cluster the store's owner. The caller must record the returned epoch in the Raft log.
     pub async fn run(&self, accepts_loss: bool) -> Result<u64> {
         let directories = self.directories().await?;
         if directories.are_too_few && !accepts_loss {
@@ -109,7 +110,7 @@ impl TakeOver {
                 key_text(key)
             )));
         }
-        // Claim an epoch above that of every chosen save, since a lost disk may have held ownership claims.
+        // The new epoch must exceed every chosen save's: the records of earlier owners may be on a lost disk.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
         self.each_key("recorded", adoptions.collect()).await?;
@@ -147,13 +148,13 @@ impl TakeOver {
             reports.values().filter_map(|it| Some((it.directory?, it.voters.clone()))).collect();
         let noted_epoch =
             reports.values().filter_map(|it| Some(it.voters.as_ref()?.epoch)).max().unwrap_or(0);
-        // Assume that saves are missing if another cluster has claimed a later epoch than any for which these
-        // directories have a voter list. That cluster's saves may be in other directories.
+        // Each directory records the Raft voters of an epoch. If another cluster owned the store in a later
+        // epoch than all those records, its saves may be in other directories, so assume some are missing.
         let is_outdated = reports.values().any(|it| it.foreign_epoch > noted_epoch);
         Ok(Directories { reports, problems, are_too_few: is_outdated || !have_all_saves(&found) })
     }
 
-    /// Claims and returns an epoch that is later than `saved_epoch` and every known epoch.
+    /// Records this cluster as owner in a new epoch, above `saved_epoch` and all known ones, and returns it.
     async fn claim(&self, directories: &Directories, saved_epoch: u64) -> Result<u64> {
         let raft = &self.quorum.peers.raft;
         let unclaimed = |member, error| {
@@ -171,8 +172,8 @@ impl TakeOver {
         let cluster_id = raft.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
         let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
         let epoch = known.saturating_add(1);
-        // Write the new ownership claim and all earlier ones to every adopted directory. The new claim stops
-        // the previous cluster from using the directory, and the earlier ones identify this store's backups.
+        // A claim is an object that names the store's owner in an epoch. Write all claims to every directory:
+        // the new one locks the previous cluster out, and the earlier ones identify this store's backups.
         claims.insert((cluster_id.clone(), epoch));
         for (id, epoch) in &claims {
             let (name, text) = claim_object(id, *epoch);
@@ -204,7 +205,7 @@ impl TakeOver {
         Store::of("", self.quorum.clone())
     }
 
-    /// Returns the newest save id of every key that has a record, or a manifest on one of `members`.
+    /// Maps each key to its newest save on any of `members`, or to `None` if only the Raft state has it.
     async fn newest_saves(&self, members: Vec<u64>) -> Result<BTreeMap<KeyConfig, Option<SaveId>>> {
         let mut newest = BTreeMap::new();
         for member in members {
@@ -258,7 +259,7 @@ impl TakeOver {
                 Ok(Some(_)) => continue,
                 Ok(None) => "no source has it".to_owned(),
                 Err(error @ TakeOverError::Failed(ReplicaError::Full(_))) => return Err(error),
-                // Do not fail the take-over, since a member that is down may have the checkpoint.
+                // Treat other errors as non-fatal, since a member that is down may have the checkpoint.
                 Err(error) => error.to_string(),
             };
             if !is_temporary(&key.namespace, name, named) {
@@ -283,8 +284,8 @@ impl TakeOver {
         Ok(KeyChoice { key, save: None, replicas: Vec::new(), lost: known, problems })
     }
 
-    /// Returns the key's newest save before `id`, but none from before a deletion marker. Asks every voter,
-    /// since the first majority to respond might consist of voters with empty files directories.
+    /// Returns the key's newest save before `id`, ignoring saves from before its files were deleted. Asks
+    /// every voter, since the first majority to respond might consist of voters with empty files directories.
     async fn save_before(&self, key: &KeyConfig, id: SaveId) -> Result<Option<SaveId>> {
         let voters = self.quorum.peers.raft.view().copies().map_err(failed)?.voters;
         let mut found = Vec::new();
@@ -301,7 +302,7 @@ impl TakeOver {
         Ok(saves_with(0).filter(|save| *save < id && Some(*save) >= deletion).max())
     }
 
-    /// Copies a save until a majority has all of it. Returns `None` if some part is in no directory.
+    /// Copies a save to a majority of replicas and returns them, or `None` if part of it is on no replica.
     async fn spread(&self, key: &KeyConfig, id: SaveId) -> Result<Option<Vec<ReplicaId>>> {
         loop {
             match self.quorum.complete(folder_of(key), id, Bytes::new()).await {

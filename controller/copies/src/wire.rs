@@ -56,7 +56,7 @@ pub(crate) enum Request {
         to: Folder,
         names: Vec<(String, String)>,
     },
-    /// Announces that a client is reading this object, and may switch to this replica.
+    /// Protects a save that a client is reading from garbage collection, as it may switch to this replica.
     Reading {
         folder: Folder,
         name: String,
@@ -133,13 +133,12 @@ pub(crate) enum Integrity {
     Good,
 }
 
-/// A member's report on its replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Report {
-    /// The directory's id, or `None` unless it is open.
+    /// The id of the member's files directory, or `None` if the member does not have one open.
     pub directory: Option<DirectoryId>,
     pub voters: Option<RecordedVoters>,
-    /// The latest epoch in which any cluster claimed the directory. `foreign_epoch` excludes this cluster.
+    /// The latest epoch in which any cluster owned the directory. `foreign_epoch` counts only other clusters.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub progress: Progress,

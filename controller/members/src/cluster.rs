@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-/// A client's calls fail once a different cluster has responded in place of its own for this long. The delay
-/// tolerates one wrong server behind a load balancer.
+/// How long after another cluster first responds a client may conclude that its own was replaced, and fail
+/// its calls. The delay keeps one wrong server behind a load balancer from causing that.
 const REPLACED_AFTER_MS: u64 = 2_000;
 
 /// A handle to one cluster, whose id may not be known yet. Equality is by identity, not by id.
@@ -42,7 +42,7 @@ impl Hash for ClusterRef {
     }
 }
 
-/// Records which cluster responds at each controller URL while the client's own cluster is not responding.
+/// The evidence that a client's cluster was replaced: what each URL answered since that cluster last did.
 #[derive(Debug, Default)]
 pub(crate) struct Absence {
     /// For each URL, the id of the other cluster that responded, or `None` if nothing responded.

@@ -36,7 +36,6 @@ pub struct Members {
 /// The fields that this crate needs from the response at [`LISTING_PATH`].
 #[derive(Debug, Deserialize)]
 pub struct MemberListing {
-    /// The member id of the controller that sent the listing.
     pub answered_by: Option<u64>,
     members: Vec<ListedMember>,
 }

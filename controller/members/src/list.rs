@@ -33,7 +33,7 @@ pub struct MemberList {
     configured: Vec<String>,
     /// The `https` URLs of controllers that have refused a request without TLS.
     upgraded: Vec<String>,
-    /// The controller to try first: the last reported leader, or another one if that leader failed a probe.
+    /// The controller to try first: the last reported leader, or a healthy one if that failed a health check.
     leader: Option<String>,
     /// The members' advertised URLs, which still reach the cluster if all of `configured` are gone.
     members: Vec<String>,
@@ -43,7 +43,7 @@ pub struct MemberList {
     news_at_ms: Option<u64>,
     /// The latest cooldown of each controller that has failed, during which it is tried last.
     avoided: HashMap<String, Range<u64>>,
-    /// For each recently healthy controller, the time until which it needs no probe.
+    /// For each recently healthy controller, the time until which it needs no new health check.
     healthy: HashMap<String, u64>,
     /// Index into `configured` of the controller to try if no leader is known.
     cursor: usize,
@@ -114,8 +114,8 @@ impl MemberList {
         self.absence.found_nothing(url);
     }
 
-    /// Records that another cluster, `id`, responded at `url`. Switches to it only if it is a restore of the
-    /// current one, since only a restore waits out the old leases and continues the fencing tokens.
+    /// Records that another cluster, `id`, responded at `url`. Switches to it only if it was restored from a
+    /// backup of ours, since only then does it wait for our leases to expire and continue our fencing tokens.
     pub fn found_other(&mut self, url: &str, id: &str, restored_from: &[&str], now_ms: u64) {
         self.failed(url, now_ms);
         self.absence.found_other(url, id, now_ms);
@@ -259,7 +259,7 @@ impl MemberList {
         self.healthy.get(url).is_some_and(|until_ms| now_ms < *until_ms)
     }
 
-    /// Records that `url` failed a probe, and that `better` passed one and should be tried first.
+    /// Records that `url` failed a health check, and that `better` passed one and should be tried first.
     pub fn replace(&mut self, url: &str, better: &str, now_ms: u64) {
         self.failed(url, now_ms);
         self.avoided.remove(better);

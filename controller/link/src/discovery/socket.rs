@@ -31,7 +31,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the read buffer. It is small because tungstenite zeroes it before each read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// Maximum number of characters to log from a controller's refusal.
 const REASON_CHARS_MAX: usize = 512;
 
 pub type Socket = WebSocketStream<holdfast_tls::Stream<SilenceLimit>>;

@@ -21,8 +21,8 @@ pub use parts::{BadPart, Parts};
 pub use send_queue::{Frame, Lane, Outgoing, SendQueue};
 pub use silence::{Silence, SilenceLimit};
 
-/// A header of the WebSocket upgrade request, which the controller echoes. With [`PADDING_BYTES`] of padding,
-/// the socket fails to open on a path that drops large packets.
+/// A header that pads the WebSocket upgrade request by [`PADDING_BYTES`], and that the controller echoes. It
+/// detects a network path that drops large packets: on such a path the socket fails to open.
 pub const PADDING_HEADER: &str = "x-holdfast-padding";
 /// Enough padding to fill an Ethernet packet.
 pub const PADDING_BYTES: usize = 1_500;

@@ -110,8 +110,8 @@ impl SendQueue {
         }
     }
 
-    /// Returns whether the peer is late in reading a lease renewal or its response. Callers should then skip
-    /// retried renewals and their responses, which would only lengthen the backlog.
+    /// Returns whether the peer is late in reading a large message that bypassed this queue: a lease renewal
+    /// or its response. Callers should then drop renewal retries, which would only lengthen the backlog.
     pub fn is_jammed(&self, now: Instant) -> bool {
         self.unread_urgent.front().is_some_and(|(_, at)| now >= *at + JAM_AFTER + self.window.round_trip())
     }

@@ -36,7 +36,8 @@ const BUFFER_BYTES_MAX: usize = 64 * 1024;
 pub(crate) enum Delivery {
     /// A read-only request is resent if the backend closes the pooled connection just as it is sent.
     Repeatable,
-    /// The request is sent at most once, never to a terminating backend. If unsent, the error contains it.
+    /// The request is sent at most once, and never to a terminating backend. If no connection opens in time,
+    /// `ForwardError::NotConnected` returns the unsent request to the caller.
     Once { connect_within: Duration },
 }
 

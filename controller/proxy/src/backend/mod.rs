@@ -19,10 +19,12 @@ use tokio_util::sync::CancellationToken;
 const KEEP_ALIVE_MS: u64 = 7_000;
 /// Idle timeout of pooled connections. It is short, since an open connection keeps a backend from being idle.
 const IDLE_MAX: Duration = Duration::from_secs(2);
-/// Maximum idle time of a connection reused for a request that can't be retried, as the backend may close it.
+/// Maximum idle time of a connection that is reused for a request that cannot be retried. It is short because
+/// the request fails if the backend closes the idle connection just as the request is sent.
 const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
-/// Maximum idle time of a connection that is reused for a key URL request. It is short because a request
-/// written to a dead machine is lost, whereas after a failed connect it can go to the key's next backend.
+/// Maximum idle time of a connection that is reused for a request to a key's own host name. If the backend's
+/// machine has died meanwhile, a request written to the old connection is lost. A new connection would fail
+/// before anything is sent, so that the request could still go to the key's next backend.
 const IDLE_MAX_FOR_KEYS: Duration = Duration::from_millis(50);
 
 const NEVER: u64 = u64::MAX;
@@ -137,8 +139,8 @@ impl Backend {
         self.take_idle(if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES })
     }
 
-    /// Takes a connection that was used a moment ago, for a key URL request. If there is none, closes all
-    /// idle connections, since a backend may serve only one connection at a time.
+    /// Takes a connection that was used a moment ago, for a request to a key's host name. If there is none,
+    /// closes the older ones: they would block a new connection if the backend serves only one at a time.
     pub(crate) fn take_fresh_connection(&self) -> Option<Connection> {
         let fresh = self.take_idle(IDLE_MAX_FOR_KEYS);
         if fresh.is_none() || self.ending.lock().is_cancelled() {

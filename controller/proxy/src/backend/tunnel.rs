@@ -10,7 +10,6 @@ use tokio::time::timeout;
 
 /// Buffer size for a quiet direction of a tunnel. It is small because there are many quiet tunnels.
 const QUIET_BYTES: usize = 1024;
-/// Buffer size for a busy direction of a tunnel.
 const BUSY_BYTES: usize = 32 * 1024;
 /// How long a half-closed WebSocket may stay open. Its endpoints normally close both directions.
 const CLOSING_MAX: Duration = Duration::from_secs(5);

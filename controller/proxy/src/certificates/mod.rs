@@ -28,7 +28,6 @@ pub(crate) struct Certificates {
     table: watch::Sender<CertificateTable>,
     /// The ACME challenges to serve; `None` while the cluster has ACME off.
     pub(crate) acme: watch::Sender<Option<AcmeChallenges>>,
-    /// The errors from opening the ports for ACME challenges.
     pub(crate) port_problems: Mutex<Vec<String>>,
     started: Instant,
 }
@@ -100,8 +99,8 @@ impl Certificates {
             let until = Instant::now() + hold;
             self.wait(until.min(self.started + FILE_DELAY), |table| unexpired(table, None).is_some()).await;
             let is_known = self.wait(until, |table| unexpired(table, file.as_ref()).is_some()).await;
-            // If no certificate has arrived in time, fail the handshake unless `--tls-cert` covers this host.
-            // In that case finish it, so that the client can get a 503.
+            // If the wait timed out, fail the handshake rather than serve a `--tls-cert` certificate for
+            // another host. If it covers this host, finish the handshake, so that the client can get a 503.
             if !is_known && file.as_ref().is_some_and(|file| !file.covers(host)) {
                 return Err(io::Error::other("no controller has sent the certificates yet"));
             }

@@ -18,7 +18,6 @@ use std::time::Instant;
 
 /// Maximum length of a request id that is adopted from a request header.
 const ID_BYTES_MAX: usize = 64;
-/// Maximum bytes of a request's method and of its path to log.
 const METHOD_BYTES_MAX: usize = 32;
 const PATH_BYTES_MAX: usize = 1024;
 /// The status logged if the client disconnects before the response, as in nginx.

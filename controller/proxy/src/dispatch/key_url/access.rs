@@ -19,7 +19,6 @@ const SCRIPT: &str = "holdfast-script";
 const JAR: &str = "holdfast-cookie";
 const SWITCH: &str = "holdfast-switch";
 
-/// The action that a request to a key's origin asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     /// Forward the request, whose token is in the query or a header. Any origin may send it, since a browser
@@ -27,7 +26,8 @@ pub(super) enum Action {
     Bearer,
     /// Forward the request, whose token is in the login cookie.
     Cookie,
-    /// Serve a page that repeats the navigation, because a service worker relayed it and hid its initiator.
+    /// Serve a page that repeats the navigation from the key's own origin. A service worker relayed the
+    /// request, so its headers do not show which page caused it, and the cookie alone cannot authorise it.
     Resume,
     /// Handle a CORS preflight that has the token in its query.
     Preflight,
@@ -100,7 +100,7 @@ impl Access {
         })
     }
 
-    /// Returns the route lookup string for `token` at this host.
+    /// Returns the query, `VERB/HOST/TOKEN`, that asks a controller to validate `token` or to find its route.
     pub(super) fn question(&self, token: &str, verb: Verb) -> String {
         Question { verb, host: &self.host_name, token }.to_string()
     }
@@ -110,7 +110,6 @@ impl Access {
         format!("{}{}", self.origin, without(&self.uri, &[PARAMETER]))
     }
 
-    /// Returns the request's `Origin` if it is in `allowed`.
     pub(super) fn allowed_origin(&self, allowed: &[String]) -> Option<HeaderValue> {
         self.sender
             .clone()
@@ -124,7 +123,6 @@ impl Access {
     }
 }
 
-/// Determines the request's action, and its token if the action needs one.
 fn decide<'a>(
     parts: &'a Parts,
     origin: &str,

@@ -81,8 +81,8 @@ impl Exchange<'_> {
     /// Responds to a navigation whose initiator a service worker has hidden. Serves a page that repeats the
     /// navigation from the key's own origin, with status 409 so that service workers do not cache it.
     async fn resume(&self) -> Result<Response<Bytes>, ProxyError> {
-        // If a same-origin request has no `Referer`, let the token's allowed origins frame the page, since
-        // the application itself may have sent the request from such a frame.
+        // Normally no other origin may embed this page. But a same-origin request without `Referer` may come
+        // from the application itself, embedded by one of the token's allowed origins, so permit those.
         let is_anonymous = sender::is_anonymous(self.parts);
         let framers =
             if is_anonymous { self.check(&self.access.token).await?.allowed_origins } else { Vec::new() };
@@ -99,8 +99,8 @@ impl Exchange<'_> {
             .map_or_else(pages::logged_out, |old| pages::logout(Some(&old.allowed_origins))))
     }
 
-    /// Returns whether the proxy answers a preflight itself. It does so for an invalid token too, so that the
-    /// page can read the refusal of the actual request.
+    /// Returns whether the proxy answers a CORS preflight instead of the backend. It does if the token allows
+    /// the request's origin, or if the token is invalid, so the page can read the real request's refusal.
     async fn takes_preflight(&self) -> bool {
         let valid = self.check(&self.access.token).await.ok();
         valid.is_none_or(|valid| self.access.allowed_origin(&valid.allowed_origins).is_some())

@@ -43,7 +43,6 @@ use tokio::time::{Instant, timeout};
 
 /// Backoff between attempts to connect to a backend that the controllers still consider ready.
 const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
-/// Maximum number of backends that one request tries to connect to.
 const BACKENDS_MAX: usize = 4;
 
 pub(crate) async fn answer(context: RequestContext<'_>, mut parts: Parts, body: RequestBody) -> Answered {
@@ -72,7 +71,7 @@ pub(crate) async fn answer(context: RequestContext<'_>, mut parts: Parts, body: 
     Ok(response)
 }
 
-/// The route to a key's backend, and the state that a request needs to go on to the key's next backend.
+/// The route to a key's backend, and the state needed to look up a new route if that backend is unreachable.
 pub(crate) struct KeyRoute {
     question: String,
     route: Arc<Route>,
@@ -124,20 +123,20 @@ async fn deliver(
         if left().is_zero() {
             return Err(ProxyError::NotReplaced);
         }
-        // Give up if the backends tried, plus this one's replacement if it is ending, exceed `BACKENDS_MAX`.
+        // Enforce `BACKENDS_MAX`. If this backend is ending, count the replacement that a lookup may start.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(ProxyError::Exited);
         }
         route = next_route(proxy, &question, until, Some(backend.id.as_str()), &mut tried).await?;
-        // Overwrite the previous route's headers. The token is the same, so the header names are too.
+        // Replace the headers that the old route added. Both routes are for one token, so the names match.
         for (name, value) in &route.headers {
             request.headers_mut().insert(name, value.clone());
         }
     }
 }
 
-/// Waits for the route to the key's backend, retrying if the backend exits while it starts. `tried` counts
-/// the backends tried: each lookup adds one, unless it returns the previous backend, `last`.
+/// Waits for the route to the key's backend, retrying if the backend exits while it starts. Each lookup adds
+/// one to `tried`, the request's count of backends, unless it finds `last`, the backend that was just tried.
 async fn next_route(
     proxy: &Proxy,
     question: &str,
