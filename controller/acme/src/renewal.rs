@@ -46,7 +46,8 @@ impl RenewalPlan {
     pub fn first(validity_ms: Range<u64>, advice: &RenewalAdvice, now_ms: u64) -> Self {
         let third_left_ms = with_fraction_left(&validity_ms, 3);
         let plan = Self::revised(validity_ms.clone(), third_left_ms, advice, now_ms);
-        // Delay a renewal that is due at once: a loop of renewals would use up the CA's five orders a week.
+        // If the new certificate is already due for renewal, wait up to an hour. Otherwise a loop of
+        // renewals would use up the CA's limit of five orders a week.
         if plan.renew_at_ms <= now_ms {
             let half_left_ms = validity_ms.end.checked_sub(now_ms).map_or(HOUR_MS, |left_ms| left_ms / 2);
             let at_ms = now_ms + half_left_ms.min(HOUR_MS);
@@ -59,7 +60,7 @@ impl RenewalPlan {
     pub fn revised(validity_ms: Range<u64>, planned_ms: u64, advice: &RenewalAdvice, now_ms: u64) -> Self {
         let (renew_at_ms, poll_in_ms) = match advice {
             RenewalAdvice::Renew { at_ms, retry_after } => (
-                // Renew with a tenth of the lifetime left at the latest, in case the CA's window is wrong.
+                // In case the CA's window is wrong, never wait beyond 90 % of the certificate's lifetime.
                 with_fraction_left(&validity_ms, 10).min(*at_ms),
                 retry_after.as_secs().saturating_mul(1000).clamp(POLL_MS_MIN, POLL_MS_MAX),
             ),

@@ -15,7 +15,7 @@ use time::format_description::well_known::Rfc2822;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
-/// The longest period of a rate limit at Let's Encrypt.
+/// Upper bound on a CA's `Retry-After`. One week is the longest period of a rate limit at Let's Encrypt.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The `User-Agent`. RFC 8555, 6.1, requires naming both the program and its ACME library.
 const AGENT: &str = concat!("holdfast/", env!("CARGO_PKG_VERSION"), " instant-acme");

@@ -230,7 +230,6 @@ Example:
     },
 }
 
-/// Reads the command line, the environment, and the settings file.
 pub(crate) fn read(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,

@@ -28,8 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_BYTES_MAX: usize = 1024;
 const PROBES_MAX: usize = 16;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
-/// The pause before each check that the proxies serve the ACME challenge response. A proxy that this machine
-/// cannot reach is not waited for, so the first pause must be long enough for it to get the response.
+/// The delay before each check that the proxies serve the ACME challenge response. Proxies that this machine
+/// cannot reach pass unchecked, so one delay must be long enough for them to receive the response.
 const PROPAGATION_PAUSE: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -41,8 +41,8 @@ pub struct Precheck {
     pub clusters: BTreeSet<String>,
     /// The addresses of the proxies' machines.
     pub proxies: BTreeSet<IpAddr>,
-    /// If set, the precheck fails until every machine in DNS has joined; the value counts the joined proxies.
-    /// It is set only for the first order of the cluster's name, so that a dead machine blocks no renewal.
+    /// The number of registered proxies. If set, the precheck fails while DNS lists a machine yet to join.
+    /// It is set only for the cluster name's first certificate, so that a dead machine blocks no renewal.
     pub joined_during_setup: Option<usize>,
 }
 
@@ -56,8 +56,8 @@ pub enum DnsVerdict {
 }
 
 impl Precheck {
-    /// Checks the `_acme-challenge` delegation for a wildcard, and otherwise port 80. On success, returns any
-    /// address of `name` at which no proxy responds.
+    /// Checks that the CA can validate `name`: by the `_acme-challenge` delegation for a wildcard, otherwise
+    /// on port 80. `Ok(Some(address))` is a warning: a proxy responds at another address, but not this one.
     pub async fn run(&self, name: &str) -> Result<Option<IpAddr>, AcmeError> {
         let resolver = fresh_resolver()
             .map_err(|error| AcmeError::Unreachable(format!("cannot use /etc/resolv.conf: {error}")))?;
@@ -80,7 +80,8 @@ impl Precheck {
         own.review(name, &self.probe_all(&covered, found, &own).await)
     }
 
-    /// Waits until every reachable proxy has `response`. Times out, so that a stale proxy blocks no order.
+    /// Waits until every reachable proxy serves the challenge `response`. Gives up silently after
+    /// `PROPAGATION_TIMEOUT`, so that a proxy that never receives it cannot block the order.
     pub async fn await_response(&self, name: &str, response: &ChallengeResponse) {
         let Ok(resolver) = fresh_resolver() else { return };
         let proxies = addresses(&resolver, &self.host).await.unwrap_or_default();

@@ -13,7 +13,6 @@ pub(super) enum PortProbe {
     Silent,
 }
 
-/// The addresses that are known to be the cluster's.
 pub(super) struct OwnAddresses<'a> {
     /// The cluster's host name, without a port.
     pub host: &'a str,
@@ -32,9 +31,10 @@ impl OwnAddresses<'_> {
         for (address, probe) in probes {
             let problem = match probe {
                 PortProbe::OurProxy => continue,
-                // Ignore a silent IPv6 address: this machine may lack IPv6, and a CA falls back to IPv4.
+                // Ignore an IPv6 address that does not respond: this machine may lack IPv6, and a CA falls
+                // back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
-                // Hide the probe's result for a foreign address, or a tenant could use it to scan servers.
+                // Do not say what port 80 returned at a non-cluster address: a tenant could scan servers.
                 _ if !self.contains(address) => {
                     format!("which is not a proxy of this cluster; point it at {}", self.host)
                 }
@@ -53,7 +53,8 @@ impl OwnAddresses<'_> {
         Ok(())
     }
 
-    /// Checks whether `name` resolves to an address that is not a proxy's. Stricter than [`Self::judge`].
+    /// Checks whether `name` resolves to an address that is not a proxy's. Unlike [`Self::judge`], this can
+    /// also reject an address of the cluster's own host name, such as that of a machine that has left.
     pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
         let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
         let is_served = served.peek().is_some();
@@ -67,7 +68,7 @@ impl OwnAddresses<'_> {
             false => probes.keys().copied().find(|address| !self.contains(address)),
         };
         match stale {
-            // Give no verdict if no proxy address is known: a stale DNS record then looks like a CDN's.
+            // With no proxy address known, a leftover DNS record cannot be told from one that leads to a CDN.
             Some(_) if self.of_proxies.is_empty() => DnsVerdict::Unknown,
             Some(address) if is_served => DnsVerdict::Wrong(format!(
                 "{name} also resolves to {address}, which is not a proxy of this cluster; remove that record"
@@ -81,7 +82,7 @@ impl OwnAddresses<'_> {
     }
 }
 
-/// Returns the target to recommend for the DNS records of `name`, given the cluster's `host`.
+/// Returns where an error message tells the user to point `name`: at the cluster's `host`, or at the proxies.
 pub(super) fn target_of<'a>(name: &str, host: &'a str) -> &'a str {
     if name == host || name.starts_with('*') { "the proxies" } else { host }
 }
@@ -98,7 +99,8 @@ pub(super) fn dead_addresses(probes: &BTreeMap<IpAddr, PortProbe>) -> impl Itera
     probes.iter().filter(is_dead).map(|(address, _)| *address)
 }
 
-/// Fails if DNS lists a machine that has not joined yet, since the CA might validate against it.
+/// Fails if `name` resolves to a machine that has not joined the cluster yet: the CA might send its
+/// validation request there, where no proxy would respond.
 pub(super) fn check_all_joined(
     name: &str,
     probes: &BTreeMap<IpAddr, PortProbe>,

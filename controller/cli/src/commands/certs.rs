@@ -50,7 +50,7 @@ impl Files {
     }
 
     fn write(&self, issued: &Issued) -> Result<(), CliError> {
-        // Write the key first, since a certificate is useless without it.
+        // Write the key first, so that a failure never leaves a certificate without its private key.
         write_new(&self.key, &issued.key, SECRET)?;
         write_new(&self.certificate, &issued.certificate, PUBLIC)
     }
@@ -142,7 +142,6 @@ fn hosts(text: &str) -> Result<String, FieldError> {
     Ok(names.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// Validates a controller's address and returns its host, without the optional port.
 fn host(text: &str) -> Result<String, FieldError> {
     if is_verb(&text.to_lowercase()) {
         return Err(FieldError::new(

@@ -3,7 +3,6 @@
 const ESCAPE: u8 = 0x1b;
 /// The first byte of the C1 controls in UTF-8.
 const C1_LEAD: u8 = 0xc2;
-/// Maximum length of a colour sequence. Longer sequences are escaped.
 const COLOUR_BYTES_MAX: usize = 64;
 
 /// Filters a stream whose chunks may end inside a sequence.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub(crate) const LOG_LINES_DEFAULT: usize = 100;
 const POLL: Duration = Duration::from_millis(500);
-/// How long to wait for a drone before polling the key again, since it may have moved to another drone.
+/// Short timeout for reading a drone's logs, used if the drone failed before or the key may have left it.
 const DRONE_DEADLINE_MS: u64 = 2_000;
 
 #[derive(Debug, Args)]
@@ -111,7 +111,7 @@ pub(crate) async fn since(
         return Err(failed!("found no output of {of} within {}", duration(since_ms)));
     }
     let mut result = Ok(());
-    // Use a short timeout for a drone that has failed once, or each of its backends would add a long wait.
+    // Once a drone has failed, use a short timeout for it, to avoid a long wait for each of its backends.
     let hurried = adjusted(client, |it| it.deadline_ms = DRONE_DEADLINE_MS);
     let mut failed_drones = BTreeSet::new();
     for listed in &outputs {
@@ -230,7 +230,7 @@ fn is_out_of_reach(message: &str) -> bool {
 
 async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(), CliError> {
     let mut output = output.map_err(|error| match error {
-        // Show only the message: the error's code is `NoLeader`, to make clients retry, and would mislead.
+        // The drone is unreachable. Hide the misleading code `NoLeader`, sent only to make clients retry.
         ClientError::Refused(error, _) if is_out_of_reach(&error.message) => {
             CliError::Failed(clean(&error.message))
         }

@@ -89,7 +89,6 @@ pub(crate) async fn run(
     }
 }
 
-/// Prints `text` or, as JSON, whether the command has changed anything.
 fn print_update(updated: bool, text: &str, out: &Out) -> Result<(), CliError> {
     out.result(&DrainResult { updated, remaining: None }, text)
 }
@@ -105,7 +104,7 @@ fn format_levels(info: &ClusterInfo) -> String {
     format!("format level {}\n\n{}", info.format_level, table(rows))
 }
 
-/// Forms the cluster through the first reachable controller, so that a repeated init uses the same one.
+/// Sends the init request to the first reachable URL in `urls`, so that a retry goes to the same controller.
 async fn init(
     client: &Client,
     urls: &[ControllerUrl],
@@ -119,7 +118,7 @@ async fn init(
                 let members = formed.members.iter().map(|it| format!("{} at {}", it.id, it.peer_addr));
                 let members = Vec::from_iter(members).join(", ");
                 let id = &formed.cluster_id;
-                // Wait for the first leader: until then, only this controller has the member list.
+                // Succeed only once there is a leader: until then, only this controller knows the members.
                 if !elects_first_leader(client, url).await {
                     return Err(failed!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
@@ -153,7 +152,6 @@ async fn elects_first_leader(client: &Client, url: &ControllerUrl) -> bool {
     false
 }
 
-/// Polls the controller's readiness at least once, up to `until`, and returns the last result.
 async fn becomes_ready(client: &Client, url: &ControllerUrl, until: Instant) -> Result<bool, ClientError> {
     loop {
         let ready = client.ready_at(url.as_str()).await;
@@ -177,7 +175,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(failed!("{url} is not ready; `holdfast cluster status` shows why"));
         }
-        // A `holdfast dev` cluster may have fewer controllers than `urls`, so stop after its last one.
+        // Skip the remaining URLs if this is a `holdfast dev` cluster with fewer controllers than `urls`.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -217,7 +215,8 @@ async fn add(
     out.result(&done, &text)
 }
 
-/// Waits until member `id` votes. Fails on a timeout, so that a script does not go on to remove a member.
+/// Waits until the new member `id` is a voter. A timeout is an error, so that a script that replaces a
+/// controller does not go on to remove the old one.
 pub(crate) async fn wait_for_vote(
     client: &Client,
     change: &SetMember,
@@ -230,7 +229,7 @@ pub(crate) async fn wait_for_vote(
         let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
-            // A member listed as "leader" may not vote yet, so repeat `set_member`, whose result says so.
+            // The role "leader" does not tell if the member is a voter yet. A repeated `set_member` does.
             Some("leader") => retry_if_changing(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };
@@ -245,7 +244,7 @@ pub(crate) async fn wait_for_vote(
         }
         bar.set_length(info.members.iter().filter_map(|member| member.last_log).max().unwrap_or(1));
         bar.set_position(member.and_then(|member| member.last_log).unwrap_or(0));
-        // Poll quickly at first, because in a small cluster the member votes in less than `WAIT_POLL`.
+        // Poll quickly at first: in a small cluster, a learner becomes a voter in less than `WAIT_POLL`.
         tokio::time::sleep((began.elapsed() / 10).clamp(WAIT_POLL / 20, WAIT_POLL)).await;
     }
 }

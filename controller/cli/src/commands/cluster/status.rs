@@ -111,7 +111,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
     let mut handover_obstacles =
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
-    // A member that this program cannot reach is an obstacle too: handover requests use the leader's own URL.
+    // A member that this program cannot reach also blocks handovers, which are sent to the leader's own URL.
     handover_obstacles
         .extend(view.members.iter().filter_map(|it| unreported_problem(it, &findings, &views, &[])));
     let mut notes = Vec::new();
@@ -145,13 +145,13 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     })
 }
 
-/// Returns true if `findings` explain why asking the leader for the cluster's state failed: there is no
-/// leader, or a controller of another cluster, such as a restored one, has refused the request.
+/// Returns true if `findings` explain why the request to the leader failed: there is no leader, a cluster
+/// restored from a backup has replaced this one, or a controller belongs to another cluster.
 fn explains_failed_read(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| matches!(finding.known_kind(), Some(NoLeader | Superseded | OtherCluster)))
 }
 
-/// Returns true if `problem` affects the controllers' Raft log.
+/// Returns true if `problem` concerns the Raft cluster itself, and so rules out a leader handover.
 fn degrades(problem: &Finding) -> bool {
     matches!(
         problem.known_kind(),
@@ -168,7 +168,7 @@ fn degrades(problem: &Finding) -> bool {
     )
 }
 
-/// Derives problems from `view` alone, as a fallback for when the verdict request fails.
+/// Derives problems from `view` alone. Used when the request for a controller's health report fails.
 fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
     let compared = &view.checksum_agreement;
     let no_leader = view
@@ -354,7 +354,8 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     format!("{ready} of {expected}{more} ready, {backends}{more} backends")
 }
 
-/// Formats backend isolation: `on`, or `off on` and the drones that lack it. Empty if no drone is running.
+/// Formats the `isolation` field: "on" if all running drones isolate their backends, "off on NAMES" if the
+/// named drones do not, and an empty string if no drone is running.
 fn isolation(drones: &[DroneInfo]) -> String {
     let running = drones.iter().filter(|drone| sharing::is_running(drone)).cloned();
     let (isolating, others): (Vec<_>, Vec<_>) = running.partition(|drone| drone.isolates_backends);

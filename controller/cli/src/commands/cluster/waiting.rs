@@ -19,7 +19,6 @@ pub(crate) async fn retry_if_changing<T, F: Future<Output = Result<T, ClientErro
     repeat(Duration::from_millis(client.options().deadline_ms), ask).await
 }
 
-/// Retries `ask` without a time limit while it is refused as `ChangeInProgress`.
 pub(crate) async fn retry_until_done<T, F: Future<Output = Result<T, ClientError>>>(
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {

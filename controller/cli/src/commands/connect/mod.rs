@@ -103,7 +103,7 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
 fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     let spawn_config = args.spawn.config(&args.pool)?;
     let needs_name = !args.namespace.is_empty() || !args.tag.is_empty();
-    // Pick a random key name if needed: the controllers pick one only if there is no namespace and no tag.
+    // A request cannot carry a namespace or tag without a key name, so generate a name if none was given.
     let key = args.key.clone().or_else(|| needs_name.then(|| format!("lk-{:032x}", rand::random::<u128>())));
     if args.key_url_ttl_ms.is_some() && args.template.is_none() {
         return Err(usage!("--key-url needs a --template, from which the URL starts the key"));
@@ -152,7 +152,6 @@ fn status_lines(response: &ConnectResponse) -> String {
     format!("{:13}  {}{}", "status", response.status, address.unwrap_or_default())
 }
 
-/// Waits until the backend is ready, and updates its status and address in `response`.
 async fn wait(
     client: &Client,
     response: &mut ConnectResponse,
@@ -179,7 +178,7 @@ async fn follow(client: &Client, response: &mut ConnectResponse, out: &Out) -> R
     let begun = Instant::now();
     let mut stream = pin!(client.status_stream(&response.backend_id));
     while let Some(mut message) = stream.try_next().await? {
-        // The public status stream redacts paths and URLs, so fetch the full message.
+        // The public status stream replaces paths and URLs with `…`, so fetch the unredacted message.
         if message.message.as_ref().is_some_and(|text| text.contains('…'))
             && let Ok(Some(backend)) = client.get_backend(&response.backend_id).await
         {
@@ -191,8 +190,8 @@ async fn follow(client: &Client, response: &mut ConnectResponse, out: &Out) -> R
             BackendStatus::Terminated => {
                 return Err(CliError::Failed(why_not_ready(&response.backend_id, &message)));
             }
-            // The status stream omits the address, so fetch it. If the backend is already terminating, it has
-            // none: keep reading the stream.
+            // The status stream omits the backend's address, so fetch it. A backend that has meanwhile begun
+            // to terminate has no address; in that case, keep reading the stream.
             BackendStatus::Ready => {
                 if let Some(info) = client.get_backend(&response.backend_id).await?
                     && let Some(address) = info.address
@@ -224,7 +223,6 @@ fn why_not_ready(id: &str, end: &BackendStatusMessage) -> String {
     }
 }
 
-/// Formats a status, with its cause in parentheses, followed by the drone's message.
 fn described(message: &BackendStatusMessage) -> String {
     let mut text = message.status.to_string();
     let mut causes = Vec::from_iter(message.termination_kind.map(|kind| word(&kind)));

@@ -70,7 +70,6 @@ impl ControlSockets {
 pub(super) struct ControlConnection(BufReader<UnixStream>);
 
 impl ControlConnection {
-    /// Connects to the dev cluster that one of these controllers belongs to, if there is one.
     pub(super) async fn find(controller_urls: &[String]) -> Option<Self> {
         for url in controller_urls {
             if let Ok(stream) = UnixStream::connect(socket_name(url)).await {
@@ -97,7 +96,6 @@ impl ControlConnection {
         serde_json::from_str(&line).ok()
     }
 
-    /// Waits up to `limit` for dev's next message.
     pub(super) async fn reply<T: DeserializeOwned>(&mut self, limit: Duration) -> Result<T, CliError> {
         let reply = timeout(limit, self.receive::<Result<T, String>>()).await.map_err(|_| dev_is_busy())?;
         reply.unwrap_or_else(|| Err("`holdfast dev` has stopped".to_owned())).map_err(CliError::Failed)

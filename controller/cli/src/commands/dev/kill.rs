@@ -14,7 +14,8 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// If a wiped drone is barred from rejoining for longer than this, the command does not wait for it.
+/// After `--wipe`, the drone may rejoin only once its old leases expire. If they have more than this left,
+/// `dev kill` returns without waiting for the drone.
 const REJOIN_WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, Subcommand)]
@@ -113,7 +114,8 @@ impl Failover<'_> {
         let (own, others): (Vec<_>, Vec<_>) = drones.into_iter().partition(|drone| drone.name == old.drone);
         let keys = self.held_keys().await?;
         let leases = keys.iter().filter(|key| key.drone == old.drone).map(lease_left_ms);
-        // A wiped drone cannot prove that its backends ended, so it may rejoin only once their leases expire.
+        // A drone whose disk was deleted cannot prove that its backends have ended, so it may rejoin only
+        // once their leases have expired.
         let barred_ms = if wipe { leases.max().unwrap_or_default() } else { 0 };
         let began = Instant::now();
         let victim = Victim::Drone { cluster: old.cluster.clone(), name: old.drone.clone(), wipe };
@@ -182,8 +184,8 @@ impl Failover<'_> {
         Ok((held, backend))
     }
 
-    /// Connects to the key repeatedly until a new backend is ready. For a key without a template, returns
-    /// `None` once it is free. Updates `obstacle` with the current reason for waiting.
+    /// Connects to the key of `old` until a new backend is ready. Without a template no new backend can be
+    /// started, so returns `None` once the key is free. Keeps the current reason for waiting in `obstacle`.
     async fn successor(
         &self,
         old: &BackendInfo,

@@ -57,11 +57,12 @@ const DRONE_STOP: StopTimeouts =
     StopTimeouts { first: Duration::from_secs(40), second: Duration::from_secs(10) };
 const CONTROLLER_STOP: StopTimeouts =
     StopTimeouts { first: Duration::from_secs(10), second: Duration::from_secs(2) };
-/// Signal that controllers receive if this process is killed. SIGKILL makes a controller lose no data.
+/// Signal for controllers if this process is killed. SIGKILL is safe: a killed controller loses no data.
 const CONTROLLER_ORPHANED: Signal = Signal::SIGKILL;
 /// Signal that the proxy receives if this process is killed. It has no state to lose.
 const PROXY_ORPHANED: Signal = Signal::SIGKILL;
-/// Sent to drones if this process is killed, so that their backends do not run until the hard deadline.
+/// Signal for drones if this process is killed. It makes them stop their backends, which would otherwise
+/// run until their leases' hard deadline.
 const DRONE_ORPHANED: Signal = Signal::SIGTERM;
 /// How much of a process's log is shown if the process exits during startup.
 const LOG_TAIL_BYTES: u64 = 2_048;
@@ -127,7 +128,7 @@ impl DataDir {
             }
             let failed = |error| CliError::io(format!("making {}", path.display()), error);
             std::fs::create_dir_all(path).map_err(failed)?;
-            // Canonicalize, because keys record their store's URL, which must be the same on every run.
+            // Canonicalize: keys record the URL of a `file://` store below this path, so it must not vary.
             return Ok(Self { path: std::fs::canonicalize(path).map_err(failed)?, temporary: None });
         }
         let temporary = TempDir::with_prefix("holdfast-dev-")
@@ -326,7 +327,6 @@ fn reserve_ports(plan: &Plan) -> Result<Vec<OwnedFd>, CliError> {
     Ok(reserved)
 }
 
-/// Returns the last lines of a process's log, each prefixed with the process's label.
 fn log_end(running: &Running) -> String {
     let read = || -> std::io::Result<String> {
         let mut file = std::fs::File::open(&running.process.log)?;

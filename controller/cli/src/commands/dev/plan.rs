@@ -57,8 +57,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Plans the cluster that `args` describe, with all its files below `dir`. The controllers keep the keys'
-    /// files, unless `dir` has a [`DIRECTORY_STORE`].
+    /// Plans the cluster that `args` describe, with all its data below `dir`. Keys' files are saved in the
+    /// controllers' built-in store or, if `has_directory_store`, in the subdirectory [`DIRECTORY_STORE`].
     pub(crate) fn new(args: &DevArgs, dir: &Path, has_directory_store: bool) -> Result<Self, CliError> {
         let base_port = args.base_port.unwrap_or(BASE_PORT_DEFAULT);
         let address = |offset: u16| match base_port.checked_add(offset) {
@@ -148,7 +148,6 @@ pub(crate) fn are_default(urls: &[String]) -> bool {
     urls == ["http://127.0.0.1:7101", "http://127.0.0.1:7102", "http://127.0.0.1:7103"]
 }
 
-/// Returns the `file://` URL of `path`, percent-encoding characters such as space, `%`, `?` and `#`.
 fn file_url(path: &Path) -> String {
     let escaped = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
         b'/' | b'-' | b'_' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => char::from(byte).to_string(),

@@ -69,7 +69,7 @@ pub(super) async fn copies_complete(client: &Client) {
     let _ = timeout(COPIES_WAIT_MAX, poll(are_complete)).await;
 }
 
-/// Waits until the drone is ready with an incarnation other than `old`.
+/// Waits until the drone is ready in a new process, that is, with an `incarnation` id other than `old`.
 pub(super) async fn drone_replaced(client: &Client, cluster: &str, name: &str, old: Option<&str>) {
     let is_new =
         |drone: &DroneInfo| drone.name == name && drone.ready && Some(drone.incarnation.as_str()) != old;

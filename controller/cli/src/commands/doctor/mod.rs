@@ -30,7 +30,7 @@ const ANSWER_MS_MAX: u64 = 2_000;
 /// How long clock rates are compared. Over this time, 10 ms of network jitter causes an error of 0.3 %.
 const CLOCK_WINDOW: Duration = Duration::from_secs(3);
 const SYNCS: usize = 50;
-/// Warning threshold for the median sync time. Every acquisition waits for a sync.
+/// Warning threshold for the median time of a disk sync. Every acquisition of a key waits for one.
 const SYNC_US_MAX: u128 = 10_000;
 /// Warning threshold for the slowest sync: the default election timeout, after which a leader seems dead.
 const SYNC_WORST_US_MAX: u128 = 200_000;
@@ -204,7 +204,6 @@ async fn peers(info: &ClusterInfo) -> Vec<Diagnosis> {
     tried.await.into_iter().flatten().collect()
 }
 
-/// Compares the rate of this machine's clock with the leader's.
 async fn clock(client: &Client) -> Option<Diagnosis> {
     let look = async || {
         let before = since_boot();

@@ -23,7 +23,7 @@ const NAMESPACE: &str = "holdfast";
 /// Lifetime limit of the test backend, so that it ends even if this command is interrupted.
 const LIFETIME_SECONDS: u32 = 300;
 const START_DEADLINE: Duration = Duration::from_secs(30);
-/// Timeout of a request through a proxy. It exceeds the proxy's default wait for a save.
+/// Timeout of a request through a proxy. It exceeds the default of the proxy's `--save-timeout`, 30 s.
 const VISIT_DEADLINE: Duration = Duration::from_secs(35);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
 
@@ -45,14 +45,16 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
             None => {}
         }
     }
-    // Delete the test key. If that fails (it needs an admin token), kill the backend; a rerun reuses the key.
+    // Delete the test key, which needs an admin token. If that fails, kill the backend and leave the key,
+    // which the next `holdfast doctor` on this machine reuses.
     if client.delete_key(&name, NAMESPACE).await.is_err() {
         let _ = client.terminate(&backend.backend_id, TerminationKind::Hard).await;
     }
     findings
 }
 
-/// Starts the test backend with files. If no drone accepts that, starts it without and returns the refusal.
+/// Starts the test backend with saved files. If no drone accepts it, starts it without saved files, and also
+/// returns the error of the first attempt.
 async fn start(
     client: &Client,
     name: &str,
@@ -107,7 +109,7 @@ async fn visit_proxies(client: &Client, url: &str, ca: Option<&Path>) -> Vec<Dia
     machines.retain(|machine| machine.roles.contains(&MachineRole::Proxy));
     let mut proxies: Vec<_> =
         machines.into_iter().filter_map(|machine| machine.report?.proxy_address).collect();
-    // If the cluster lists no proxies, we guess one from the URL, so failing to reach it is only a warning.
+    // With no proxy listed, try the host of `url`. That is a guess, so failing to reach it is only a warning.
     let if_unreachable = if proxies.is_empty() { Grade::Warn } else { Grade::Fail };
     if proxies.is_empty() {
         proxies.push(if host_name(host) == host { format!("{host}:443") } else { host.to_owned() });

@@ -114,7 +114,6 @@ impl Evidence {
         }
     }
 
-    /// Records that another program's key was released or has expired.
     pub(super) fn freed(&mut self, at_ms: u64, tenure: &KeyTenure) {
         self.held_keys.freed(self.last_write_ms, at_ms, tenure);
     }
@@ -132,7 +131,7 @@ impl Evidence {
 
     /// Ends the measurement. A pause in writes counts even if no write follows it.
     pub(super) fn finish(&mut self, at_ms: u64, cut_short: Option<String>) {
-        // Flag a drill that was aborted during a write pause. A completed drill waits for writes to resume.
+        // Only an aborted drill can end while writes are stalled: a completed one waits until they resume.
         self.ended_in_pause =
             cut_short.is_some() && at_ms.saturating_sub(self.last_write_ms) >= NOTABLE_PAUSE_MS;
         self.cut_short = cut_short;
@@ -222,7 +221,7 @@ impl Evidence {
     }
 }
 
-/// Returns true if member `id` has a round-trip time in `view`. Without any such times, assumes it responds.
+/// Returns true if `view` has a round-trip time for member `id`, or if no round trips were measured at all.
 pub(super) fn responds(view: &ClusterInfo, id: u64) -> bool {
     view.round_trips.is_empty() || view.round_trips.iter().any(|trip| trip.member == id)
 }

@@ -1,7 +1,8 @@
-//! Finds other programs' keys whose holders may not have survived a write pause. No IO and no clock.
+//! Finds other programs' keys whose holders may have given up during a write pause: a period in which no
+//! write succeeded, so that no lease could be renewed. No IO and no clock.
 //!
-//! The cluster cannot detect this: cluster time stops in an outage, and a holder that gives up releases its
-//! key normally. The drill therefore compares each pause with the leases that were held during it.
+//! The cluster cannot detect such a loss: cluster time stops in an outage, and a holder that gives up
+//! releases its key normally. The drill therefore compares each pause with the leases held during it.
 
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::KeyInfo;
@@ -59,7 +60,8 @@ pub(super) struct HeldKeys {
     pub(super) is_partial: bool,
     /// The at-risk key with the shortest ttl.
     pub(super) at_risk: Option<KeyAtRisk>,
-    /// The longest write pause during which a key of unknown ttl was held, so its risk could not be judged.
+    /// The longest gap between successful writes during which a key was held whose ttl the drill had not
+    /// read. The drill cannot tell whether that key's holder survived the gap.
     pub(super) unchecked_pause_ms: u64,
 }
 
@@ -68,7 +70,8 @@ impl HeldKeys {
         Self { formed, ..Self::default() }
     }
 
-    /// Returns the longest write pause that both the default lease and the shortest backend ttl survive.
+    /// Returns the longest gap in writes that is safe both for keys with the cluster's default ttl and for
+    /// keys with the shortest ttl that a backend may have.
     pub(super) fn assumed_safe_pause_ms(&self) -> u64 {
         safe_pause_ms(LeaseConfig::of_ttl(BACKEND_TTL_MS_MIN)).min(safe_pause_ms(self.formed))
     }
@@ -90,7 +93,7 @@ impl HeldKeys {
         }
     }
 
-    /// Returns the oldest key of unknown ttl whose fencing token is above `token`.
+    /// Returns the next key whose ttl is still unread: the one with the lowest fencing token above `token`.
     pub(super) fn unread_after(&self, token: u64) -> Option<KeyTenure> {
         self.unread.keys().find(|tenure| tenure.token > token).cloned()
     }
@@ -113,8 +116,8 @@ impl HeldKeys {
         self.known.insert(tenure, TrackedKey { since_ms, ttl_ms });
     }
 
-    /// Records that a key was released or expired, and checks it against the write pause still open since
-    /// `last_write_ms`: a holder that gave up may release its key before the drill's next write succeeds.
+    /// Stops tracking a released or expired key. First checks if the gap in writes since `last_write_ms` put
+    /// it at risk, since a holder that gave up may release its key before the drill's next write succeeds.
     pub(super) fn freed(&mut self, last_write_ms: u64, at_ms: u64, tenure: &KeyTenure) {
         if let Some(since_ms) = self.unread.remove(tenure) {
             self.record_unchecked(overlap_ms(since_ms, last_write_ms, at_ms));

@@ -144,7 +144,7 @@ async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, Cl
     }
 }
 
-/// Releases the drill's locks. Lists them first, because the contenders were cancelled in mid-request.
+/// Releases the drill's locks. Asks the cluster which it holds, as cancelled requests may have succeeded.
 async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
     client.finish_withdrawals().await;
     let own_keys = KeyFilter { namespace: Some(NAMESPACE.to_owned()), ..KeyFilter::default() };
@@ -160,7 +160,8 @@ async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
 
 fn report(evidence: &Evidence, criteria: &Criteria, out: &Out) -> Result<(), CliError> {
     let report = judge(evidence, criteria);
-    // Return a print error only if the drill passed: a closed pipe exits with 0, which would hide a failure.
+    // Return a print error only if the drill passed. The error for a closed stdout pipe makes the process
+    // exit with 0, which would hide a failed drill.
     let printed = out.result(&report, &report.text());
     let outcome = match report.verdict {
         Grade::Passed => return printed,

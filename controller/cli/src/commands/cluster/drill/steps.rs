@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 
 /// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
-/// How many grants, renewals and refusals (each) the drill awaits after a failover. Up to two responses of
-/// each kind may have been sent before the failover, so only the third shows that the new leader serves.
+/// How many grants, renewals and refusals (each) the drill awaits after a failover. Two responses of a kind
+/// may still be in flight from the old leader, so only a third proves that the new leader serves.
 const RESPONSES_MIN: u64 = 3;
 /// Attempts per leader handover, since a healthy member can miss one while it is briefly busy.
 const HANDOVER_ATTEMPTS: u32 = 3;
@@ -33,7 +33,7 @@ pub(super) struct Steps<'a> {
 
 impl Steps<'_> {
     pub(super) async fn run(&self, baseline: &ClusterInfo, watch_ms: Option<u64>) -> Result<(), CliError> {
-        // Check which controllers the drones and proxies reach, before the operator stops one.
+        // Check now, before any controller is stopped, which controllers the drones and proxies can reach.
         self.interruptible(self.check_reach()).await?;
         self.wait_for_service().await?;
         if let Some(watch_ms) = watch_ms {
@@ -63,7 +63,7 @@ impl Steps<'_> {
         };
         self.recorder.note("checking which controllers the drones and proxies reach");
         let mut reach = self.client.reach().await;
-        // Retry once, because a busy machine can miss one probe.
+        // Repeat the check once unless all reach every controller: a busy machine can miss one attempt.
         if !reach.as_ref().is_ok_and(is_whole) {
             reach = self.client.reach().await.or(reach);
         }

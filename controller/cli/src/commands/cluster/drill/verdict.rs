@@ -45,7 +45,6 @@ pub(super) struct DrillReport<'a> {
     longest_pause_ms: u64,
     #[serde(flatten)]
     counts: Counts,
-    /// The drones and proxies that were not seen to reach every voter.
     programs_at_risk: Vec<&'a ProgramReach>,
     timeline: &'a [TimelineEvent],
 }

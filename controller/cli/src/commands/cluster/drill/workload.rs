@@ -200,7 +200,7 @@ impl<'a> Workload<'a> {
             let next = self.recorder.evidence().held_keys.unread_after(last_token);
             let Some(tenure) = next else { continue };
             last_token = tenure.token;
-            // Ignore a failed lookup: either the key was freed, or it stays in `unread` with an unknown ttl.
+            // Ignore a failed lookup: the key has been freed, or else it stays tracked with an unknown ttl.
             if let Ok(info) = self.client.get_key(&tenure.name, &tenure.namespace).await {
                 self.recorder.record(|seen, _| seen.held_keys.read(info));
             }
