@@ -19,7 +19,7 @@ impl Client {
         self.ask_store(self.post(path(template, "upload")?, spawn_config)?).await
     }
 
-    /// Commits uploaded code, which is stored as a save. The save's id can then be the template's `code`.
+    /// Commits the uploaded code, a file snapshot (`save`). Its id can then be the template's `code`.
     pub async fn commit_code(&self, template: &str, save: Save) -> Result<Save, ClientError> {
         self.ask_store(self.post(path(template, "commit")?, &CodeCommit { save })?).await
     }

@@ -21,7 +21,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent bytes may be unacknowledged before the connection is closed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an idle connection is kept, at any [`Patience`] level.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A timeout level for slow links, as an index into [`FACTORS`].
@@ -58,7 +57,7 @@ impl Patience {
 #[derive(Debug)]
 pub(crate) struct Connections {
     by_level: Vec<reqwest::Client>,
-    /// The client for calls that may spend their whole attempt on connecting.
+    /// The HTTP client with a very long connect timeout, for calls that set `connects_patiently`.
     pub(crate) patient: reqwest::Client,
     level: AtomicUsize,
 }

@@ -143,7 +143,7 @@ impl Execution {
         }
     }
 
-    /// Releases the command on its drone, terminating it and its children if it is still running.
+    /// Makes the drone forget the command. A command that still runs is terminated, with its children.
     pub async fn close(self) -> Result<(), ClientError> {
         self.client.run(&self.client.delete(self.path(None))).await.map(drop)
     }

@@ -33,7 +33,7 @@ impl Client {
         self.listing(&["ctrl", "files"], "files", filter.fields(), filter.page_rows)
     }
 
-    /// Gets the saves that can be restored, newest first. It needs a connected drone of the key's store.
+    /// Gets the saves that can be restored, newest first. A drone with the key's store must be connected.
     pub async fn files_history(&self, name: &str, namespace: &str) -> Result<Vec<Save>, ClientError> {
         let call =
             Call { query: key_query(name, namespace), ..self.get(["ctrl", "key", "files", "history"]) };
@@ -93,15 +93,15 @@ impl Client {
         Ok(self.run(&self.get(["ctrl", "files", "stores"])).await?.json::<FilesStores>()?.stores)
     }
 
-    /// Makes this cluster the owner of a store, whose URL is not needed if there is only one. The previous owner must not use the
-    /// store again.
+    /// Makes this cluster the owner of the file store at the URL `store`, which may be `None` if there is
+    /// only one store. The cluster that owned the store before must not use it again.
     pub async fn take_over_files(&self, store: Option<&str>) -> Result<FilesStoreInfo, ClientError> {
         self.take_over_files_with(store, false).await
     }
 
-    /// Like [`Self::take_over_files`]. With `accept_loss` the built-in store is taken over even if the
-    /// controllers' directories may lack some saves. Retry while it is refused as `ChangeInProgress`, which
-    /// means that the directories are being merged.
+    /// Makes this cluster the owner of a file store, like [`Self::take_over_files`]. For the built-in store,
+    /// `accept_loss` proceeds even if the controllers' directories may lack some saves. Retry while the
+    /// request is refused as `ChangeInProgress`, which means that those directories are being merged.
     pub async fn take_over_files_with(
         &self,
         store: Option<&str>,
@@ -122,14 +122,14 @@ impl Client {
         self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
     }
 
-    /// Plans [`Self::take_over_files`] for the built-in store: gathers each key's newest save, and returns
-    /// the saves that would be lost. Retry while it is refused as `ChangeInProgress`.
+    /// Prepares this cluster to own the built-in store ([`Self::take_over_files`]): gathers each key's newest
+    /// save, and returns the saves that would be lost. Retry while it is refused as `ChangeInProgress`.
     pub async fn prepare_files_take_over(&self) -> Result<TakeOverPlan, ClientError> {
         self.ask_store(self.post(["ctrl", "files", "take-over", "prepare"], &serde_json::json!({}))?).await
     }
 
-    /// Streams the keys that have a committed save in the built-in store, page by page. After
-    /// [`Self::take_over_files`], these may include keys that [`Self::list_files`] lacks.
+    /// Streams the keys that have a committed save in the built-in store. After [`Self::take_over_files`],
+    /// this may include keys that only the store's previous owner knew, which [`Self::list_files`] lacks.
     pub fn list_files_heads(
         &self,
         page_rows: Option<usize>,
@@ -137,8 +137,8 @@ impl Client {
         self.listing(&["ctrl", "files", "heads"], "heads", Vec::new(), page_rows)
     }
 
-    /// Switches free keys to another store, which this program must have claimed and copied their saves to.
-    /// For a template's code it must have copied all `checkpoints` too. The request is idempotent.
+    /// Switches free keys to the file store `to`. The caller must first claim ownership of that store and
+    /// copy the keys' saves there, with all `checkpoints` for a template's code. The request is idempotent.
     pub async fn move_files(&self, request: &MoveFiles) -> Result<MovedFiles, ClientError> {
         let mut call = self.post(["ctrl", "files", "move"], request)?;
         if request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {

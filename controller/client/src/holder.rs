@@ -84,7 +84,6 @@ impl Client {
         }
     }
 
-    /// Returns the key's holder, and a client pinned to the cluster that responded.
     async fn holder_and_cluster(
         &self,
         name: &str,

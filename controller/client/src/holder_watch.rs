@@ -32,8 +32,8 @@ pub struct HolderWatch {
 }
 
 impl HolderWatch {
-    /// Returns whether the last value came from the cluster. If not, that value was `None`, although the key
-    /// may be held. Also false before the first value.
+    /// Returns false before the stream's first value, and if its last value was a `None` caused by lost
+    /// contact with the cluster. In both cases the key may be held.
     pub fn is_known(&self) -> bool {
         self.is_known
     }
@@ -91,7 +91,7 @@ struct HolderFollower {
     /// The key's events. `None` until the key has been listed, and again after a gap in the events.
     events: Option<BoxStream<'static, Result<KeyEvent, ClientError>>>,
     reported: HolderReport,
-    /// The ttl of the last holder whose ttl could be read.
+    /// The last known holder's ttl. After this long without contact (7 s or more), the holder is unknown.
     ttl_ms: u64,
     contact: LastContact,
 }
@@ -138,7 +138,7 @@ impl HolderFollower {
                 return Ok(holder);
             }
         }
-        // Read the key by a prefix listing of one row, which gives the log index to start the watch from.
+        // Read the key through a one-row listing, since a listing also returns the log index to watch from.
         let namespace = Some(self.namespace.clone());
         let prefix = Some(self.name.clone());
         let query = query([("namespace", namespace.clone()), ("prefix", prefix.clone())], Some(1), None);
@@ -164,7 +164,7 @@ impl HolderFollower {
 }
 
 async fn until_silent(contact: LastContact, silence_ms: u64) {
-    // Wait before checking for silence: `contact` is stale if the caller has not polled the watch lately.
+    // Let the watch read pending bytes first: `contact` advances only while the caller polls the stream.
     sleep(Duration::from_millis(ROUND_MS_MIN)).await;
     loop {
         let at_ms = contact.at_ms();

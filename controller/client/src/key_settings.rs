@@ -9,7 +9,8 @@ use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey, is_host_name};
 use holdfast_api::{ApiErrorKind, FieldError};
 
-/// Timeout of one deletion. A controller waits 12 s for the backend, and 15 s each to save and delete.
+/// Timeout of one attempt to delete a key. The controller waits up to 12 s for the backend to end, 15 s for a
+/// final save of the key's files, and 15 s for their deletion.
 const DELETE_ATTEMPT_MS: u64 = 50_000;
 /// Maximum attempts to delete a key. Together they last over ten minutes, so a dead drone's lease can expire.
 const DELETE_ATTEMPTS_MAX: usize = 52;

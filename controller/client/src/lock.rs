@@ -12,7 +12,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Maximum renewals of a newly acquired lock before it is returned, if each response arrives already overdue.
+/// Maximum renewals of a new lock before it is returned. One is needed if a response arrives after the next
+/// renewal was due.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Shortest interval between retries while waiting for a key. It equals the controllers' `Retry-After`.
 pub(crate) const ROUND_MS_MIN: u64 = 1_000;
@@ -186,8 +187,8 @@ impl Client {
         }
     }
 
-    /// Returns an acquisition's deadlines, counted from `called_ms`. Renews the lock first if the response
-    /// was late or may be a replay of an earlier attempt's, since the lease then began earlier.
+    /// Returns a new lock's deadlines, counted from `called_ms`. Renews the lock first if renewal is already
+    /// due, or if the response may replay an earlier attempt's and so overstate the time left.
     async fn confirm(
         &self,
         request: &AcquireLock,

@@ -1,4 +1,5 @@
-//! Reads from drones: a key's output of the last week, a backend's last probe, and files that slow its saves.
+//! Reads from drones: a key's output of the last week, a backend's last readiness or liveness check, and the
+//! large files that slow down saving a backend's directory.
 
 use crate::client::{Client, OutputStream, key_query};
 use crate::error::ClientError;

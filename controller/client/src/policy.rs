@@ -13,7 +13,6 @@ const ATTEMPT_MS_DEFAULT: u64 = 6_000;
 /// The initial backoff after all controllers were tried without success. It doubles with each such pass.
 const BACKOFF_MS_MIN: u64 = 20;
 pub(crate) const BACKOFF_MS_MAX: u64 = 500;
-/// Longest `Retry-After` that is honoured, in milliseconds.
 const RETRY_AFTER_MS_MAX: u64 = 10_000;
 
 /// The retry and timeout settings of a request. All times are in milliseconds.
@@ -21,7 +20,8 @@ const RETRY_AFTER_MS_MAX: u64 = 10_000;
 pub struct RequestOptions {
     /// No attempt begins later than this after the first. An attempt in flight continues until its timeout.
     pub deadline_ms: u64,
-    /// Give up earlier if no controller could be reached for this long; 0 means after each was asked once.
+    /// Retries end before `deadline_ms` if no controller could be reached for this long. With 0, they end
+    /// once each controller has failed to connect.
     pub all_unreachable_ms: u64,
     /// Timeout of one attempt. It grows by up to 15 s after connects have timed out.
     pub attempt_ms: u64,
@@ -63,7 +63,7 @@ pub(crate) enum AttemptOutcome {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Return the answer, which may be a refusal.
+    /// Stop retrying, and return the last attempt's result, which may be a refusal.
     Done,
     Retry {
         url: String,
@@ -92,7 +92,7 @@ pub(crate) struct Plan {
     tried: Vec<String>,
     /// When each controller that sent a `Retry-After` may be asked again.
     not_before_ms: HashMap<String, u64>,
-    /// When a connection was last made; at first the start of the request.
+    /// The start of the period that counts towards `all_unreachable_ms`. An attempt that connects resets it.
     last_contact_ms: u64,
     /// The number of consecutive attempts that failed to connect.
     unconnected: usize,

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 /// How long batching is disabled after a batch was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// How long to wait for a batch's response before sending the next batch, in case one connection is dead.
+/// The next batch is sent after this long even if the previous one is unanswered: its connection may be dead.
 const STALL: Duration = Duration::from_millis(250);
 
 type Queue = Arc<BatchQueue<SharedAttempt>>;
@@ -34,8 +34,8 @@ struct EndedBatch {
 }
 
 impl Transport {
-    /// Makes the first attempt of `call` in a batch, or returns `None` if the call must be sent alone. Also
-    /// returns the batch queue: while the caller holds it, other calls count as concurrent and are batched.
+    /// Makes the first attempt of `call` in a batch, or returns no attempt if it must be sent alone. The
+    /// caller keeps the returned queue until its call ends, so that overlapping calls know to batch.
     pub(crate) async fn share(
         self: &Arc<Self>,
         call: &Call,

@@ -1,4 +1,4 @@
-//! Templates and their versions, kept keys, key URLs and alarms.
+//! Client methods for templates and their versions, automatic restarts of keys, key URLs and alarms.
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -57,7 +57,7 @@ impl Client {
         self.change_once(self.post(below(name, "trial")?, request)?).await
     }
 
-    /// Cancels the trial of a new version, and leaves its backend running. Returns whether there was a trial.
+    /// Stops testing a new template version; a backend that runs it stays. Returns false if none was on test.
     pub async fn withdraw_trial(&self, name: &str) -> Result<bool, ClientError> {
         let call = self.delete(below(name, "trial")?);
         Ok(self.change_once::<DrainResult>(call).await?.updated)
@@ -72,7 +72,8 @@ impl Client {
         self.change_once(self.post(below(name, "rollback")?, request)?).await
     }
 
-    /// Lets a key that is pinned to another version try the current one at its next start. Returns whether it was pinned.
+    /// Lets a key that stays on (is pinned to) another version of the template try the current version at its
+    /// next start. Returns whether the key was pinned.
     pub async fn unpin_key(&self, name: &str, request: &UnpinRequest) -> Result<bool, ClientError> {
         Ok(self.change_once::<DrainResult>(self.post(below(name, "unpin")?, request)?).await?.updated)
     }
@@ -101,7 +102,7 @@ impl Client {
         self.change_key("keep", request).await
     }
 
-    /// Undoes [`Self::keep_key`], and leaves the key's backend running. Returns whether the key was kept.
+    /// Undoes [`Self::keep_key`]; a running backend stays. Returns whether automatic restarts were on.
     pub async fn unkeep_key(&self, name: &str, namespace: &str) -> Result<bool, ClientError> {
         self.change_key("unkeep", &KeyName { name: name.to_owned(), namespace: namespace.to_owned() }).await
     }
@@ -118,7 +119,8 @@ impl Client {
         self.change_key("cancel-alarm", &key).await
     }
 
-    /// Streams the keys that are kept running or whose starts are suspended, optionally only for `template`.
+    /// Streams the keys that the leader starts whenever they are free, and those whose starts an operator has
+    /// suspended with `prevent-renewal`. `template` limits the listing to one template.
     pub fn list_kept_keys(
         &self,
         template: Option<String>,

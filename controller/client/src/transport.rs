@@ -34,15 +34,13 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) const MISDIRECTED_STATUS: u16 = 421;
 /// Maximum response size. A full page of the longest keys is about 5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum bytes of an unexpected response to quote in an error.
 const EXCERPT_BYTES_MAX: usize = 200;
 
 /// Added to the timeout of a request that waits for a key, to cover the controller's 5 s read and 5 s commit.
 const AFTER_WAIT_MS: u64 = 12_000;
 /// How long retries continue after the wait for a key ends, to learn the outcome of an unanswered attempt.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller's health is probed. It is also the
-/// minimum timeout of a probe.
+/// The silence on a request or stream that triggers a health probe, and the minimum timeout of that probe.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Pause between the requests of a health probe, while the controller names no leader.
@@ -69,7 +67,7 @@ impl Wait {
     }
 }
 
-/// Facts about a call's attempts that the caller needs besides the result.
+/// The send time and the uncertainty of a call's attempts, which a lock acquisition needs afterwards.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     /// When the last attempt was sent, on `CLOCK_BOOTTIME`.
@@ -81,7 +79,7 @@ pub(crate) struct Attempts {
 /// The cluster that a call is for.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Destination {
-    /// The cluster that the client is using when each attempt is sent, which a restore can change.
+    /// The client's cluster at the time of each attempt. The client may switch to one restored from a backup.
     #[default]
     Current,
     Pinned(ClusterRef),
@@ -117,7 +115,7 @@ pub(crate) struct Call {
     pub(crate) connects_patiently: bool,
     pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
-    /// Timeout of an attempt that waits for no key. It covers the whole response, or a stream's headers.
+    /// Timeout of one attempt, unless `wait` is set. It covers the whole response, or a stream's headers.
     pub(crate) attempt_ms: u64,
     pub(crate) stream: bool,
 }
@@ -180,7 +178,7 @@ impl Attempt {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Answered(_) => AttemptOutcome::Answered,
-            // Do not treat another cluster's refusal as final: an earlier attempt may have taken effect.
+            // Another cluster's refusal does not tell whether an earlier attempt took effect in ours.
             Self::Refused(_, MISDIRECTED_STATUS, _) => AttemptOutcome::Garbled,
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
@@ -199,7 +197,7 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // Use `BadResponse`, so that lease renewal can tell when a gateway rejects its requests.
+            // `BadResponse`, unlike `Unreachable`, lets lease renewal see that a gateway rejects its request.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
@@ -299,8 +297,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// Sends a call that may wait for a key, with retries. They end `options.deadline_ms` after `wait` began,
-    /// or shortly after `wait` ends if that is later, but at most `options.deadline_ms` from now.
+    /// Sends a call that may wait for a held key. Retries until the later of two times: `options.deadline_ms`
+    /// after `wait` began, and `LAST_RETRY_MS` after it ends. Retries never exceed `deadline_ms` from now.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -456,7 +454,7 @@ impl Transport {
     /// preferred. Never resolves if none is better: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
-        // If unsure which cluster is at `url`, probe it even if it is the only controller, to learn its id.
+        // A health check also reveals the cluster id, so if that is in doubt, check even a lone controller.
         let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
         let mut limit = PROBE * self.connections.patience().factor();
         loop {
@@ -472,7 +470,7 @@ impl Transport {
             {
                 return self.members.list().replace(url, better, self.now_ms());
             }
-            // If no controller responded at all, the link may be slow, so double the probe timeout.
+            // If no controller answered its health check at all, the link may be slow: double the timeout.
             if has_failed && self.probe_responses.load(Ordering::Relaxed) == responses_before {
                 limit = (limit * 2).min(Patience::MAX.connect_timeout());
             } else {
@@ -483,8 +481,8 @@ impl Transport {
         }
     }
 
-    /// Returns `url` if that controller names a leader within `limit`. The request needs no quorum, so the
-    /// controllers of a slow cluster still pass.
+    /// Polls the health endpoint at `url`, and returns `url` if the controller reports within `limit` that it
+    /// knows a leader. The endpoint needs no quorum, so the controllers of a slow cluster still pass.
     async fn probe<'a>(&self, url: &'a str, limit: Duration) -> Result<&'a str, Elapsed> {
         let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
         let http = self.connections.at(Patience::covering(limit));
@@ -655,7 +653,7 @@ impl Transport {
         (ended.unwrap_or_else(|_| Attempt::timed_out(limit)), leader)
     }
 
-    /// Allows the access token for the URL `from` to be sent to the members that its response `info` lists.
+    /// Lets the client send its access token for the URL `from` to the members in `from`'s response `info`.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
         let urls: Vec<String> = info.members.iter().filter_map(|member| member.url.clone()).collect();
         self.members.list().follow(from, &urls);

@@ -14,7 +14,6 @@ use tokio::sync::watch;
 const CHECK_EVERY_MS: u64 = 100;
 /// If the watchdog notices a soft deadline at least this late, it assumes that the process was suspended.
 const SLEPT_MS_MIN: u64 = 3 * CHECK_EVERY_MS;
-/// How long the final message may block on standard error.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 const EXIT_STATUS: i32 = 1;
 
@@ -82,7 +81,8 @@ fn run() {
     }
 }
 
-/// Returns when to exit the process, or `None` while the lease is held. Only the first `Some` may be used.
+/// Returns when to exit the process, or `None` while the lease is held. The caller must keep the first
+/// `Some`, since a later call would restart the grace period and so postpone the exit.
 fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
     match state {
         LeaseState::Held(deadlines) if now_ms < deadlines.soft_at_ms => None,
@@ -91,7 +91,8 @@ fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
         {
             Some(deadlines.hard_at_ms)
         }
-        // Start the grace period now: the key was lost without warning, or the process was suspended.
+        // The key was lost without warning, or the process was suspended past the soft deadline. Give the
+        // work its full grace period (the time from the soft to the hard deadline), counted from now.
         LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines) => {
             Some(now_ms.saturating_add(deadlines.hard_at_ms.saturating_sub(deadlines.soft_at_ms)))
         }

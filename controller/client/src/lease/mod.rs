@@ -101,7 +101,7 @@ impl Lease {
         Self { client, held, state, was_stopped, member }
     }
 
-    /// Returns a client pinned to the granting cluster. It does not move to a restored cluster.
+    /// Returns a client that uses only the cluster that granted the lease, never one restored from a backup.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -116,14 +116,13 @@ impl Lease {
         matches!(*self.state.borrow(), LeaseState::Held(deadlines) if boot_ms() < deadlines.soft_at_ms)
     }
 
-    /// Returns whether the lease was stopped by [`Client::stop_key`] or `holdfast keys stop`. The soft
-    /// deadline then passes as soon as the lease learns of it, so [`Self::lost`] returns [`Lost::Deadline`].
+    /// Returns whether the lease was stopped by [`Client::stop_key`] or `holdfast keys stop`. Once a renewal
+    /// reports the stop, the soft deadline moves to now, so [`Self::lost`] returns [`Lost::Deadline`].
     pub fn was_stopped(&self) -> bool {
         self.was_stopped.load(Ordering::Relaxed)
     }
 
-    /// Subscribes to the lease's state, which changes with each renewal and when the lease is lost. Use it to
-    /// pass the deadlines to a supervising process.
+    /// Subscribes to the lease's renewals and loss. Use it to pass the deadlines to a supervising process.
     pub fn states(&self) -> watch::Receiver<LeaseState> {
         self.state.clone()
     }

@@ -1,5 +1,5 @@
-//! Releases a lease, and keeps trying in the background if that fails. Cluster time stands still during an
-//! outage, so the key would otherwise stay held for up to a ttl after the outage.
+//! Releases a lease, and keeps trying in the background if that fails. The clock that expires leases stops
+//! while the cluster is down, so the key would otherwise stay held for up to a ttl after the outage.
 
 use crate::background::ReleaseRetries;
 use crate::client::Client;

@@ -37,7 +37,8 @@ pub(super) struct Renewer {
     namespace: String,
     /// Limits the concurrent requests, and so the connections, of all renewal tasks for locks of one ttl.
     slots: Arc<Semaphore>,
-    /// Only the renewal task locks this, so it cannot deadlock with callers that borrow a lease's state.
+    /// When each lock is due. Only the renewal task takes this mutex, so it cannot deadlock with callers that
+    /// borrow a lease's state.
     schedule: Mutex<RenewalSchedule>,
 }
 

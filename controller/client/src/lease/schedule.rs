@@ -38,7 +38,7 @@ struct ScheduledLock {
 
 #[derive(Debug, Default)]
 pub(super) struct RenewalSchedule {
-    /// The time between a renewal's due time and the lock's soft deadline. All locks here share this value.
+    /// The time from a lock's renewal time to its soft deadline. Locks share a schedule only if it is equal.
     window_ms: u64,
     locks: BTreeMap<LeaseId, ScheduledLock>,
     /// The locks by due time, except any whose single renewal is in flight.
@@ -82,7 +82,6 @@ impl RenewalSchedule {
         Some(lock)
     }
 
-    /// Marks each lock whose soft deadline has passed as lost.
     pub(super) fn expire(&mut self, now_ms: u64) {
         while let Some(&(soft_at_ms, id)) = self.by_soft_deadline.first()
             && soft_at_ms <= now_ms
@@ -140,7 +139,6 @@ impl RenewalSchedule {
         Some(soft_at_ms.saturating_sub(now_ms).min(self.window_ms))
     }
 
-    /// Applies a response's outcome for one of the locks in the request.
     pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
         let Some(mut lock) = self.take(id) else { return };
         let old = lock.deadlines;
@@ -168,8 +166,8 @@ impl RenewalSchedule {
         let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
         lock.deadlines = deadlines;
         lock.due_ms = if outcome == LockOutcome::Unconfirmed {
-            // Retry a blocked renewal, as an operator may allow it again. Pause longer if there are other
-            // locks, since each retry renews them too.
+            // Retry an unconfirmed renewal: if an operator has blocked it, they may allow it again. Pause
+            // longer if the schedule has other locks, since each retry renews those too.
             let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
             now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
         } else {
