@@ -137,7 +137,7 @@ async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool)
     if cluster.is_err()
         && let Some(url) = own_url
         && let Ok(own) = client.get_cluster_at(url).await
-        // Trust the local controller's format level only once it has applied the cluster's initialization.
+        // Trust the local format level only if the controller has a cluster id, and so is initialized.
         && own.cluster_id.is_some()
     {
         cluster = Ok(own);

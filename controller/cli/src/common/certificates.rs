@@ -54,7 +54,7 @@ pub(crate) const STALE_RECORDS: &str = "Its proxy is gone, so remove its public 
     each host name that has A or AAAA records and no CNAME. If the cluster orders certificates, `holdfast hosts certificate` \
     shows the names that still have it.";
 
-/// Returns a table row's certificate columns, which are omitted if no row has a certificate.
+/// Returns the certificate cells of a table row. The table hides each column that is empty in all rows.
 pub(crate) fn cells(certificate: Option<&CertificateInfo>) -> [Cell; 3] {
     [
         Cell::Maybe("CERTIFICATE", certificate.map(|it| word(&it.state)).unwrap_or_default()),

@@ -24,7 +24,7 @@ pub(crate) fn elapsed_ms(since: Instant) -> u64 {
 pub(crate) struct Clock(pub(crate) ClockOffsets);
 
 impl Clock {
-    /// Fetches the offsets from cluster time to wall time. Returns `None` on errors, and for JSON output.
+    /// Fetches the offsets from cluster time to wall time. Returns `None` if that fails or if `out` is JSON.
     pub(crate) async fn read(client: &Client, out: &Out) -> Option<Self> {
         if out.json {
             return None;

@@ -78,8 +78,8 @@ async fn begin(here: &ThisMachine, backup: Option<&Store>) -> Result<RestoreJour
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
     let mut risks = vec!["A restore makes a new cluster: every holder loses its key.".to_owned()];
-    // Warn that backends will end, unless the cluster is only a key store. Judge that by this machine's
-    // settings, since the backup has not been read yet.
+    // Warn that backends will end, unless the cluster seems to run none: this machine has a single role and
+    // the default domain. The local settings must decide, since the backup has not been read yet.
     if machine.roles.len() > 1 || Applied::read(layout)?.is_none_or(|it| it.domains != [PLACEHOLDER_DOMAIN]) {
         risks.push("All backends end, and all key URLs become invalid.".to_owned());
     }

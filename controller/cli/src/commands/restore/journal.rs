@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct RestoreJournal {
-    /// The id of the new cluster.
     pub(super) cluster_id: String,
     pub(super) quarantine_ms: u64,
     /// The addresses of the old cluster's other controllers.

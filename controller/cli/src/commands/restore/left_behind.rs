@@ -1,5 +1,5 @@
-//! Finds the changes that a machine would lose by `holdfast restore --join`. The machine that was restored
-//! first cannot do this, since it reads no other machine's state.
+//! Finds the changes in a machine's old state that `holdfast restore --join` would lose. The joining machine
+//! must check this itself, since the machine that created the new cluster reads no other machine's state.
 
 use super::log_tail::LogEnd;
 use super::state;
@@ -31,8 +31,8 @@ pub(super) async fn get_consent(here: &ThisMachine, client: &Client) -> Result<(
 
 /// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
-    // Export the old state to a temporary file only. If it stayed among the backups, a later restore would
-    // see its newer heartbeats and conclude that the two clusters had diverged.
+    // Export this machine's old state to a temporary file only. Its last heartbeats are newer than the
+    // restored state, so as a backup it would make a later restore see the old and new clusters as diverged.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
     let warn = |why: String| {
         here.out.note(&format!(
@@ -77,8 +77,8 @@ async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, Cli
     }))
 }
 
-/// Estimates the wall-clock time of the restored state `new`, which records only cluster time. This machine's
-/// state `own` has both times, and so gives the offset.
+/// Estimates the wall-clock time of the backup from which `new` was restored, known only in cluster time.
+/// This machine's state `own` has both times, and so gives the offset between them.
 fn restored_as_of(own: &Summary, new: &Summary) -> u64 {
     own.as_of.saturating_sub(own.cluster_time.saturating_sub(new.formed_at_ms.unwrap_or(new.cluster_time)))
 }

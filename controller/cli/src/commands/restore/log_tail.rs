@@ -30,14 +30,13 @@ impl LogEnd {
         (later.map(|other| other.index).fold(self.index, u64::min), self.term)
     }
 
-    /// Returns true if this log may have entries that the state restored at `fork_index` lacks. The term of
-    /// that state's last entry is not recorded, but is known to be below `new_clusters_term`.
+    /// Returns true if this log may have entries that the new cluster lacks. That cluster was restored from a
+    /// state ending at `fork_index`, whose last term is not recorded but is below `new_clusters_term`.
     pub(super) fn may_exceed(&self, fork_index: u64, new_clusters_term: u64) -> bool {
         self.index > fork_index || self.term >= new_clusters_term
     }
 
-    /// Returns a note on the entries that a restore from `chosen` omits, if this log is longer than `chosen`
-    /// but from an earlier term.
+    /// Describes the entries that restoring `chosen` omits, if this log is longer but of an older term.
     pub(super) fn omitted_entries_note(&self, chosen: &Self) -> Option<String> {
         (self.is_overruled_by(chosen) && self.index >= chosen.index).then(|| {
             format!(

@@ -1,15 +1,16 @@
 //! `holdfast restore`: combines `snapshot restore`, `cluster add`, `files take-over` and `machines remove`.
 //!
 //! ```text
-//!   first machine:  fence ─▶ newest state ─▶ new cluster ─▶ survivors ─▶ list, consent ─▶ take-over
-//!   the others:                                 └─ --join ─────┘
+//!   first machine:  check old controllers are off ─▶ pick newest state ─▶ start new cluster
+//!                   ─▶ wait for the others ─▶ list losses, get consent ─▶ become owner of the file stores
+//!   the others:     join the new cluster with --join
 //! ```
 //!
 //! `tests/model/src/copies/restore.rs` shows that each of these rules is needed:
 //!
 //! 1. The new cluster starts only while no old controller responds, so that it can wait out the old leases.
-//! 2. Taking over the file stores waits for every machine that the operator has not given up.
-//! 3. Any loss of saves is listed, and needs consent, before the stores are taken over.
+//! 2. The new cluster becomes the file stores' owner only once every machine has rejoined or counts as lost.
+//! 3. Any loss of saves is listed, and needs consent, before the stores change owner.
 //! 4. The journal records the new cluster before it starts, so a rerun does not create a second one.
 //!
 //! [`holdfast_api::lineage`] has the rules for choosing among backups that come from different clusters.

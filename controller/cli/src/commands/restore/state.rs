@@ -113,7 +113,7 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     ))
 }
 
-/// Returns the log position of the newest of `files`: the old controller's exported state, if there is one.
+/// Returns the log position of the newest of `files`, which is the old controller's export if one exists.
 fn last_position(files: &[PathBuf]) -> Option<StatePosition> {
     let headers = files.iter().filter_map(|file| Some(open(file).ok()?.header().clone()));
     let last = headers.max_by_key(|header| header.made_at_ms)?;
@@ -155,8 +155,8 @@ fn choose(
     Ok(Some(tips[row]))
 }
 
-/// Asks the operator to confirm `chosen`. Its cluster was restored from `parent`, possibly only as a test.
-/// `store` is where the backup of `parent` is kept, or `None` if that is a local file.
+/// Asks before restoring `chosen`, whose cluster was restored from `parent`: if that was only a test, the
+/// operator wants `parent` instead. `store` holds the backup of `parent`, or is `None` for a local file.
 fn confirm_branch(
     here: &ThisMachine,
     chosen: &ChosenState,

@@ -36,7 +36,7 @@ pub(super) async fn open_backup(here: &ThisMachine) -> Result<Option<Store>, Cli
     Err(failed!("the backup {} {problem}\nTo go on without it, add --from none.", store.url()))
 }
 
-/// Tells the restored cluster of the last good backup in `target`, which ended after its state was saved.
+/// Reports the last good backup run in `target` to the restored cluster, whose state predates that run's end.
 pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     let backup = Backup::open(target).await?;
     let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);
@@ -131,7 +131,7 @@ impl PendingStores {
         here.confirm_loss(risk, "Accept the loss?", refusal)
     }
 
-    /// Takes over the stores; call [`Self::get_consent`] first. Returns the URLs of all owned stores.
+    /// Makes the new cluster the stores' owner; call [`Self::get_consent`] first. Returns all owned URLs.
     pub(super) async fn take_over(
         &self,
         here: &ThisMachine,

@@ -1,5 +1,5 @@
-//! Waits until every machine has rejoined the restored cluster or is given up. Taking over the file store any
-//! earlier would miss the saves on the absent machines.
+//! Waits until every machine has rejoined the restored cluster or counts as lost. If the cluster became the
+//! file store's owner any earlier, it would miss the saves on the absent machines.
 
 use super::journal::RestoreJournal;
 use super::this_machine::ThisMachine;
@@ -44,7 +44,7 @@ impl MachineFacts {
     fn verdict(self) -> MachineVerdict {
         let is_alive = self.votes == Some(true) || self.is_connected == Some(true);
         match self {
-            // A `--lost` machine whose controller votes again stays in the cluster; do not await its drone.
+            // Keep a machine named in `--lost` if its controller has rejoined, but do not wait for its drone.
             Self { is_named: true, votes: Some(true), .. } => MachineVerdict::Back,
             Self { is_named: true, .. } => MachineVerdict::Lost,
             Self { is_off: true, .. } if !is_alive => MachineVerdict::Lost,
@@ -106,7 +106,6 @@ pub(super) async fn wait(
     }
 }
 
-/// Describes the machines that are still awaited. Returns an empty string if there are none.
 fn awaited_text(controllers: &[String], drones: &[String], join: &str) -> String {
     const IF_LOST: &str = "if a machine is lost, repeat this command with --lost NAME";
     match (controllers, drones) {

@@ -42,12 +42,11 @@ pub(super) enum RunAction {
 
 #[derive(Debug, Default)]
 pub(super) struct Decisions {
-    /// The last update sent to the guard.
     told: Update,
     /// The latest hard deadline that the guard has acknowledged.
     guarded_until: i64,
-    /// When this process noticed that `guarded_until` had passed. The guard's timeout counts from here: if
-    /// this process was paused, the guard's acknowledgement of a later deadline may still be unread.
+    /// When this process noticed that `guarded_until` had passed. `GUARD_TIMEOUT_MS` counts from here, since
+    /// this process may have been suspended, and not yet have read that the guard accepted a later deadline.
     unguarded_since: Option<i64>,
     /// The pid of the command's main process, while it runs.
     pub(super) main: Option<i32>,
@@ -64,7 +63,6 @@ pub(super) struct Decisions {
     pub(super) not_started: Option<String>,
     /// The reason why no containment method was available, if none was.
     pub(super) uncontained: Option<String>,
-    /// Whether all of the command's processes have exited.
     pub(super) gone: bool,
 }
 
@@ -105,7 +103,7 @@ impl Decisions {
 
     fn lose(&mut self, why: Lost) {
         self.lost = Some(why);
-        // If the cluster says we do not hold the key, order a kill. The guard enforces deadlines by itself.
+        // Order a kill only if the cluster says we are not the holder. At a deadline, the guard acts unasked.
         if why == Lost::NotHolder {
             self.told.end = Some(EndNow::Hard);
         }
@@ -169,14 +167,15 @@ impl Decisions {
                 self.code = code.or_else(|| signal.map(code_of));
                 self.died_of = signal;
                 self.main = None;
-                // Cancel the guard's timeout, since the guard first lets leftover processes exit.
+                // Stop timing the guard's final report, unless we ordered a kill: the guard now gives the
+                // command's leftover processes time to exit.
                 if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }
             }
             Report::NotStarted { problem, .. } => self.not_started = Some(problem),
             Report::Uncontained { problem } => self.uncontained = Some(problem),
-            // The guard is killing the command. Unless we asked for that, the lease's deadline has passed.
+            // Ignore a kill that we ordered. Otherwise the guard kills because the lease's deadline passed.
             Report::Killing if self.told.end.is_some() => {}
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,

@@ -90,8 +90,7 @@ impl Guarded {
         // Become a subreaper, so that this process inherits and can kill the orphans of a dead guard.
         prctl::set_child_subreaper(true)?;
         let arm_line = line(arm)?;
-        // Raise the priority of this thread above the command's, since this thread renews the lease. Do so
-        // only after the guard has been forked.
+        // Raise this thread's priority above the command's, as it renews the lease. Fork the guard first.
         precedence::outweigh_command(Pid::this());
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));

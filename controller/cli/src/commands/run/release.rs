@@ -35,7 +35,7 @@ async fn until_cut_off(client: &Client) {
     let mut responded = Instant::now();
     loop {
         sleep(PROBE_EVERY).await;
-        // Probe with `status`, which succeeds even without a leader.
+        // Check that a controller is reachable with `status`, which succeeds even without a leader.
         if !matches!(client.status().await, Err(ClientError::Unreachable { .. })) {
             responded = Instant::now();
         } else if responded.elapsed() >= Duration::from_millis(client.options().deadline_ms) {

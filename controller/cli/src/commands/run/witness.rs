@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Longest expected delay between a sender's signalling this process and signalling the witness process.
 const SENDER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long to block after a signal, so that its preempted sender can run. Tokio's timers are too coarse.
+/// How long to block after a signal, so that its sender, if preempted, can finish signalling. This is a
+/// thread sleep because Tokio's timers are too coarse.
 const SENDER_GRACE: Duration = Duration::from_micros(100);
 const SENDER_CHECK_EVERY: Duration = Duration::from_millis(1);
 

@@ -5,7 +5,7 @@ use crate::common::{Cell, table};
 use holdfast_api::lineage::{KnownState, StoreClaim, link_by_claims};
 use holdfast_backup::Summary;
 
-/// Returns the backed-up states in the same order, with ancestry inferred from a store's ownership `claims`.
+/// Returns `states` in order, linked to their ancestors by `claims`: the clusters that have owned a store.
 pub(crate) fn linked<'a>(
     states: impl Iterator<Item = &'a Summary>,
     claims: &[StoreClaim],

@@ -37,8 +37,8 @@ use tempfile::NamedTempFile;
 const READ_BYTES: usize = 1 << 20;
 const STANDARD_STREAM: &str = "-";
 const KEEP: RangeInclusive<usize> = 1..=100_000;
-/// Advice to run `files take-over`, printed after a restore if `holdfast-controller` did not print it. That
-/// program omits the advice if the backup predates the cluster's first use of a store.
+/// Advice to make the restored cluster the owner of its file store, printed unless `holdfast-controller` did.
+/// That program omits the advice if the backup predates the cluster's first use of a store.
 const TAKE_OVER_STEP: &str = "\
 If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
 Do not run it on a test cluster that uses the store of a cluster in production.";
@@ -347,7 +347,8 @@ pub(crate) fn risk_of_tokens(summary: &Summary, keeps_admins: bool) -> Option<St
     })
 }
 
-/// Returns the value of `--quarantine`: `given`, else this machine's record, else the operator's answer.
+/// Returns the old cluster's longest ttl, for which the new cluster grants no key (`--quarantine`). Uses
+/// `given`, else the value recorded on this machine, else asks the operator.
 ///
 /// The backup's own value is only a lower bound, because the longest ttl may have been raised later.
 pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Result<String, CliError> {
@@ -362,7 +363,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // Only a backup file needs `--quarantine`. A directory must be of format 0, in which the ttl was fixed.
+    // Only a backup file needs `--quarantine`. A data directory must be of version 0.1, whose ttl was fixed.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }
@@ -386,7 +387,7 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, out: &Out) -> Result<Vec<u8
     // Verify the backup before starting the controller, so that damage gets this program's error message.
     let (file, input, summary) = if is_standard_stream(&args.file) {
         let (copy, summary) = spool_stdin(&args.data_dir)?;
-        // Each time the controller opens this path, it reads the spooled copy from the start.
+        // Pass the temporary copy as stdin. Each open of this path reads that copy from its start.
         (Path::new("/proc/self/fd/0"), Stdio::from(copy), Some(summary))
     } else {
         let summary = (!args.file.is_dir()).then(|| check(&args.file)).transpose()?;

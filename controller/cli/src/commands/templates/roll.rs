@@ -45,7 +45,7 @@ struct KeptKeys {
     now: ClusterTime,
     /// The keys that should run the newest version.
     keys: Vec<TemplateKey>,
-    /// Keys left alone: they are suspended and would not restart, or their holder is not from the template.
+    /// Keys not to restart: their starts are suspended, or their holder is not this template's backend.
     skipped: Vec<KeptKeyInfo>,
 }
 
@@ -178,14 +178,15 @@ impl KeptKeys {
     }
 
     /// Picks the next key on which to test the newest version without restarting a healthy key. Prefers a key
-    /// that is down or failing. Otherwise, if no key is `working` yet, picks one that runs that version.
+    /// that is down or failing. Otherwise picks one that runs that version, but only if `working`, the number
+    /// of keys that have stayed ready with it, is 0.
     fn next_to_prove(&self, working: usize) -> Option<TemplateKey> {
         let unhealthy =
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));
         let mut key =
             unhealthy.or(self.keys.iter().find(|key| working == 0 && !self.is_outdated(key)))?.clone();
-        // If the backend already has the newest version, watch it instead of restarting it. Lower `token` so
-        // that its failure counts: only backends with a fencing token above `token` are considered.
+        // If the backend already has the newest version, watch it instead of restarting it. Only failures of
+        // backends with a fencing token above `key.token` count, so lower that to include this backend.
         if !self.is_outdated(&key) && key.running.take().is_some() {
             key.token = key.token.saturating_sub(1);
         }

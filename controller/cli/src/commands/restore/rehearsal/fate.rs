@@ -52,7 +52,7 @@ pub(super) fn judge(found: KeyFindings, last_run_ms: Option<u64>) -> RehearsedKe
         (None, true) if is_damaged || with_files(found.known).is_some() => KeyFate::Missing,
         (None, _) => KeyFate::Empty,
     };
-    // A save is due in the backup if it predates the last backup run. `sequence` is its creation time.
+    // Expect a save in the backup only if it was created (`sequence`) before the last backup run began.
     let was_due = |save: &Save| last_run_ms.is_none_or(|run_ms| save.id.sequence < run_ms);
     let faulty = is_damaged
         || (fate == KeyFate::Missing && found.known.as_ref().is_some_and(was_due))

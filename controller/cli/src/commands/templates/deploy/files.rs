@@ -1,5 +1,5 @@
-//! Tracks the files of the key that tries a version. The cluster restores them if the version never becomes
-//! ready. For other failures, the deploy tells the operator which save predates the trial.
+//! Tracks the saves of the key on which a deploy tests a new version. If that version never becomes ready,
+//! the cluster restores the key's files. For other failures, the deploy names the save from before the test.
 
 use crate::common::format::{named, shell_word};
 use crate::common::saves::described;
@@ -11,7 +11,7 @@ use holdfast_client::{Client, ClientError};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long a trial waits for the old backend to end and be saved.
+/// How long to wait for a key's old backend to end and save its files before the key tries a new version.
 const SAVE_WAIT: Duration = Duration::from_secs(120);
 /// Timeout for the file restore after a trial. It slightly exceeds the cluster's own timeout for that.
 const RESTORE_WAIT: Duration = Duration::from_secs(130);

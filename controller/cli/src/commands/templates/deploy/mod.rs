@@ -117,7 +117,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // Retest a template's only version, or rerunning a failed first deploy would succeed as "unchanged".
+        // A first version is stored even if its test fails. Test it again, or a rerun would report success.
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
@@ -150,7 +150,7 @@ pub(crate) async fn run(
         }
     };
     let Err(error) = deployed else { return Ok(()) };
-    // If the tried version became current, omit the advice on restoring the files from before its trial.
+    // If the new version became current, do not advise restoring the test key's files to an earlier save.
     let current = client.template(&name).await.map(|it| it.version).ok();
     files.take_if(|files| Some(files.version) == current);
     Err(with_advice(&restarter, error, files).await)
@@ -166,8 +166,8 @@ fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
     checked
 }
 
-/// Puts `probe_as_visitor = false` back into the checked template. A version 0.7 controller drops that field,
-/// and a newer controller would then default it to true.
+/// Copies `probe_as_visitor = false` from the user's `written` fields to the controller's `checked` ones. A
+/// 0.7 controller drops that field in its check, and a newer controller would then default it to true.
 fn with_written_probe(mut checked: Value, written: &Map<String, Value>) -> Value {
     if let (Some(fields), Some(probe @ Value::Bool(false))) = (checked.as_object_mut(), written.get(PROBE)) {
         fields.insert(PROBE.to_owned(), probe.clone());
@@ -274,13 +274,13 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let history = client.template_versions(name).await?;
     let version = history.current;
     let config = history.spawn_config(version);
-    // `proven` is how many keys are assumed to work with this version, even if none is seen running it.
+    // After a release or rollback, assume that one key (`proven`) works, even if none runs the version now.
     let (state, previous, proven) = match change {
         Change::Unchanged => ("unchanged", None, 0),
         Change::Released { previous } => ("released", Some(previous), 1),
         Change::RolledBack => ("restored", None, 1),
     };
-    // After a release, also restart keys whose older version has identical content, as `--force` requires.
+    // After deploying a new version, restart keys even if their version has the same content, for `--force`.
     let is_outdated = |key: &TemplateKey| {
         key.version().is_some_and(|runs| {
             runs != version
@@ -300,7 +300,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
     let watching = if config.has_own_data() { WatchMode::BeforeNext } else { WatchMode::Meanwhile };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
-    // Fail if a healthy key broke, or if this is a rollback and none of the restarted keys works.
+    // Fail if a key that was not failing before now fails, or if no key that a rollback restarted works.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || !rollout.pinned.is_empty() || (is_rollback && none_works);
     let now = restarter.keys(&history, Some(version)).await?;

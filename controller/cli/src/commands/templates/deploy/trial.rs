@@ -18,12 +18,12 @@ const KEYS_MAX: usize = 3;
 
 pub(super) enum TrialOutcome {
     Released,
-    /// No key could try the version with this number, so it stays on trial until a key next starts.
+    /// No key could test the version with this number. It is stored, and the next key to start tests it.
     Later(u64),
 }
 
-/// Tries `config` on one candidate key after another. `pending` is an earlier run's trial of the same
-/// content. Sets `last_files` to the files of the last key that tried the version.
+/// Tries `config` as a new version on one key after another. `pending` is an unfinished trial of the same
+/// `config` from an earlier deploy. Sets `last_files` to track the saves of the last key that was tried.
 pub(super) async fn run(
     restarter: &Restarter<'_>,
     history: &TemplateHistory,
@@ -105,7 +105,8 @@ pub(super) async fn run(
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
         let key = TemplateKey { running: None, token, ..key };
         files.wait_for_restore(restarter).await?;
-        // Print how to restore the files now: the operator may not sit out the restart's two ready timeouts.
+        // Print how to restore the files now. The restart below may wait out the ready timeout of two
+        // starts, and the operator may quit before then.
         if let Some(advice) = files.advice(restarter).await {
             out.note(&advice);
         }
@@ -120,8 +121,8 @@ pub(super) async fn run(
                 format!("{named} is back on version {old}, and no other key got the new one{hint}")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
-            // The key fails with the old version too, so the new one may have damaged it: try no other key.
-            // The cluster would not blame the new version, since it ignores keys that already fail.
+            // Try no other key: the old version now fails too, so the new one may have damaged this key's
+            // data. The cluster would not blame the new version, since it ignores already failing keys.
             Restarted::Fails(ended) => format!(
                 "{named} now fails with version {old} too: {}\n\
                  The new version may have changed its data, so no other key got it.",
@@ -178,7 +179,8 @@ async fn failures(
     Ok(backends)
 }
 
-/// Returns an error message if a healthy `key`, which did not get the new version, now fails to run or save.
+/// Checks that a healthy `key` still works after a failed attempt to give it the new version. Returns an
+/// error message if it no longer starts, or if its files cannot be saved.
 async fn harm(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -201,8 +203,8 @@ async fn harm(
 }
 
 /// Returns the keys to try, in order: the already `chosen` key; ready keys that are neither failing nor
-/// pinned; `try_key`; other ready keys; keys that are kept running or starting. Within a group, `try_key`
-/// comes first. Kept-running keys come next: they are the stricter test, since even exit code 0 is a failure.
+/// pinned to a version; `try_key`; other ready keys; keys that are kept running or starting. Each group has
+/// `try_key` first, then the keys that the cluster keeps running: they test more, as even exit code 0 fails.
 fn candidates(
     known: &[TemplateKey],
     chosen: Option<KeyConfig>,
@@ -269,8 +271,9 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
-        // Withdraw the trial if the key was failing beforehand and still fails. The trial would never end:
-        // the cluster ignores such a key's failures, and reverts no key that has served the new version.
+        // Withdraw the new version if the key was failing beforehand and still fails. Otherwise the trial
+        // would never end: the cluster does not blame the version for such a key's failures, and does not
+        // move a key back to the old version once it has served with the new one.
         if known.was_failing
             && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
             && client.withdraw_trial(name).await?

@@ -68,7 +68,6 @@ impl FieldPath {
         })
     }
 
-    /// Returns the paths of a table's fields, or of a list's items.
     pub(super) fn children(&self, config: &Value) -> Vec<Self> {
         match self.value(config) {
             Value::Object(fields) => {

@@ -80,7 +80,6 @@ fn of_value(message: &str, config: &Value) -> Option<Problem> {
     })
 }
 
-/// Builds a problem from the serde error `cause`, reworded for the template's author.
 fn of_type(field: FieldPath, cause: &str, config: &Value) -> Problem {
     let path = field.to_string();
     if path == "ready" || cause.contains("expected newtype variant") {

@@ -67,7 +67,7 @@ impl TemplateFile {
         error
     }
 
-    /// Prints the controller's warnings, and warns of settings that TOML parsed as variables or labels.
+    /// Prints the controller's warnings, and warns of settings misplaced in the `env` or `labels` TOML table.
     pub(super) fn warn(&self, warnings: &[String], out: &Out) {
         let located = warnings.iter().map(|warning| self.locate(warning).unwrap_or_else(|| clean(warning)));
         located.chain(self.misplaced_settings()).for_each(|warning| out.note(&format!("warning: {warning}")));
