@@ -56,7 +56,7 @@ impl Backlog {
         let new = BacklogEntry { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
-            // The lost save is superseded, so raise the key's `floor`, which holds back the progress.
+            // A newer save supersedes the one that no member has, so `floor` may now move past that one.
             lacking.floor = floor;
         }
         lacking.index = lacking.index.max(index);
@@ -125,8 +125,8 @@ impl Backlog {
         self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
-    /// Returns the replica's catch-up progress, and the log index at which to resume catching up after a
-    /// restart. That index precedes any lost save, so that the save is searched for again.
+    /// Returns the catch-up progress, and the log index at which to resume after a restart. A save that no
+    /// member has does not hold back the progress, but the index stays before it, to search for it again.
     pub fn progress(&self) -> (Progress, u64) {
         let mut progress = Progress { complete: self.reached, ..Progress::default() };
         let mut resume = self.reached;

@@ -1,7 +1,7 @@
 //! Tracks busy keys, which are saved too often to keep their superseded saves for an hour. No IO or clock.
 //!
 //! A busy key's garbage is collected up to a save that this replica has had for a minute. That is too short
-//! for a slow reader, so saves that clients have opened are still kept for an hour, even if they pause.
+//! for a slow reader, so a save that a client has opened is kept for an hour, even if the client pauses.
 
 use holdfast_types::KeyConfig;
 use holdfast_types::files::SaveId;
@@ -9,14 +9,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of new saves after which a key counts as busy. It is then worth a garbage collection, which
-/// reads every kept save.
+/// The number of new saves that makes a key busy, and worth a garbage collection, which reads all kept saves.
 pub(crate) const BUSY_SAVES: u64 = 500;
 /// Delays a busy key's collection, so readers can open a superseded save, or reopen one after our restart.
 pub(crate) const BUSY_DELAY: Duration = Duration::from_secs(60);
 const OPENED_FOR: Duration = Duration::from_secs(3_600);
-/// Maximum number of saves per key that are kept because a client has opened them. At about 32 objects each,
-/// they pin a few thousand files.
+/// Limits the saves per key that are kept because a client has opened them. Each pins about 32 files.
 const OPENED_MAX: usize = 128;
 
 #[derive(Default)]

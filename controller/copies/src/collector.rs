@@ -103,7 +103,8 @@ impl Collector {
         }
     }
 
-    /// Queues a key for garbage collection if its files are deleted: no later save would clean up the upload.
+    /// Handles an upload that may have arrived after the key's files were deleted. If they were, queues
+    /// the key for garbage collection, since no later save would cause the uploaded objects to be removed.
     pub fn note_late_upload(&self, key: &KeyConfig) {
         if let Ok(required) = self.required(key)
             && required.save.is_some_and(|save| save.kind == SaveKind::Delete)
@@ -137,7 +138,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // Reschedule the key if it is still saved often, since no further save may come to do so.
+                // Reschedule the key if it is busy again. Normally its next save does, but none may come.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_complete(&key, head.id).await
                 {
@@ -275,8 +276,8 @@ impl Collector {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // The key has moved to another store. Keep its objects after a recent upload, since it may be
-            // moving back and need them.
+            // The key has moved to another store. Keep its objects if this replica recently had an upload for
+            // the key, since the key may be moving back here and would need them.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -313,7 +314,7 @@ impl Collector {
 
     /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // Queue a deleted key for garbage collection. Uploads do this when they end, unless cancelled.
+        // If the key's files are deleted, queue it for collection, in case a cancelled upload failed to.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;

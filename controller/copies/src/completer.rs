@@ -31,7 +31,8 @@ pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
     pub raft: Arc<dyn RaftNode>,
     pub fetching: Arc<FetchContext>,
-    /// This replica as a [`Store`] for clients' uploads. `catching_up` and `summaries` serve other purposes.
+    /// This replica as a [`Store`] for clients' uploads. `catching_up` is the same replica for storing saves
+    /// fetched from other members, and `summaries` for reading the summaries in manifests.
     pub store: Store,
     catching_up: Store,
     summaries: Store,
@@ -49,7 +50,7 @@ pub(crate) struct CollectionGuard {
 }
 
 impl CollectionGuard {
-    /// Fails if a new reader has stopped the garbage collection, which makes further deletions fail.
+    /// Fails if a reader has since opened a save that this collection could delete. Deletions then fail too.
     pub fn check_not_stopped(&self) -> Result<()> {
         if self.deleting.was_stopped() {
             return Err(ReplicaError::Busy("one of its saves is being read".into()));
@@ -183,7 +184,8 @@ impl Completer {
             if let Some(completed) = state.summary(*save) {
                 return Ok(completed);
             }
-            // Decide whether the folder's sync can be skipped: a manifest found after a crash needs it.
+            // Skip the folder's sync if this save is cached as complete, or if another is and the client sent
+            // the manifest. A manifest that is only found on disk may be left unsynced by a crash.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
         let completed = self.gather(key, &completing, given, others).await?;
@@ -277,9 +279,9 @@ impl Completer {
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// Returns how many replicas must lack a checkpoint or undo save before it counts as missing. Normally
-    /// all must, since a single one may have it. A majority suffices for a save of an earlier epoch once this
-    /// replica has caught up, because a cluster restored from a backup can refer to saves that are lost.
+    /// Returns how many replicas must lack a checkpoint or rollback save before it counts as missing: usually
+    /// all, since a single one may have it. Once this replica has caught up, a majority suffices for a save
+    /// made under an earlier owner of the store, since a cluster restored from a backup can list lost saves.
     fn protected_missing_on(&self, save: SaveId) -> MissingOn {
         match &self.own.state.lock().marker.voters {
             Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {

@@ -29,7 +29,6 @@ pub(crate) struct FolderUsage {
 
 #[derive(Default)]
 pub(crate) struct Contents {
-    /// The usage of each key's folder, by path.
     folders: BTreeMap<Arc<str>, FolderUsage>,
     index: BTreeMap<Fingerprint, (Arc<str>, ObjectName)>,
     /// The folders being measured, with the sizes of the objects that were added or removed meanwhile.

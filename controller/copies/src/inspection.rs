@@ -71,7 +71,6 @@ pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, paths: &[String]) -> Re
     let folders = paths.to_vec();
     let listed: Vec<Vec<ObjectName>> =
         own.on_disk(Small, move |_, disk| folders.iter().map(|it| disk.objects(it)).collect()).await?;
-    // Pair each object with the position of its folder in `paths`.
     let objects: Vec<(usize, ObjectName)> = (listed.into_iter().enumerate())
         .flat_map(|(folder, objects)| objects.into_iter().map(move |object| (folder, object)))
         .collect();
@@ -116,8 +115,8 @@ async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) ->
         let Some(head) = required.save else { continue };
         heads.push((key, head.id));
         for save in completer.raft.protected_saves(key)? {
-            // A missing checkpoint or undo save may be lost on every replica, so it does not fail this check.
-            // Only rewind the recorded progress, so that the save is searched for again.
+            // A checkpoint or rollback save may be lost on every replica, so its absence does not fail this
+            // check. Only move `marker.complete` back, so that catching up searches for the save again.
             if completer.find_complete(key, save).await?.is_none() {
                 let marker = &mut completer.own.state.lock().marker;
                 marker.complete = marker.complete.min(required.index.saturating_sub(1));

@@ -7,8 +7,9 @@
 //!    └───────── end_collection ──────┴────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A save's missing objects can be fetched ("completion") in every phase but `Draining`. So a completion ends
-//! before a garbage collection lists the key's objects, or begins while it records what to spare.
+//! A save's missing objects can be fetched ("completion") in every phase but `Draining`. So a completion
+//! either ends before a garbage collection lists the key's objects, or begins during `Collecting`, when the
+//! objects that it needs are pinned against deletion.
 
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::files::SaveId;
@@ -18,15 +19,14 @@ use tokio::time::Instant;
 
 /// Limit on commits waiting for one key, so that a lagging key cannot take all of a peer's request slots.
 const PROPOSERS_MAX: usize = 4;
-/// Fetching a save is no longer throttled once its commit has been retrying for this long, since that shows
-/// that the commit cannot reach a majority without this replica.
+/// A commit that has retried this long needs this replica for a majority, so its save is fetched unthrottled.
 const URGENT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of saves that are cached as complete, and of saves that are held for readers.
 const SAVES_MAX: usize = 1_024;
 /// How many recent save summaries are cached, so that catching up need not reread a key's newest save.
 const RECENT_MAX: usize = 3;
-/// How long after a client opens a save its protection from garbage collection can be extended by reads of
-/// objects that the save may use. The newest opened save has no such limit.
+/// Reading an object extends the protection from garbage collection of each opened save that may use it, but
+/// only for this long after that save was opened. The newest opened save has no such limit.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 /// How long an object's presence on the disk is cached. Only another process can remove it meanwhile, and a
 /// fresh check would not help, since that process could just as well remove it right after the check.
@@ -38,8 +38,8 @@ enum Phase {
     Open,
     /// A garbage collection is waiting for the saves being fetched or written. No further save may begin.
     Draining,
-    /// Garbage collection may delete any save older than the save `anchor`, except those in `spared`. If
-    /// `anchor` is `None`, even saves that are being read may be deleted.
+    /// Garbage collection may delete saves older than `anchor`, except those in `spared`, which are being
+    /// read. `anchor` is `None` if the collection spares no reader, as when the key's files were deleted.
     Collecting { anchor: Option<SaveId>, spared: Vec<SaveId> },
 }
 
@@ -61,7 +61,8 @@ pub(crate) struct Completion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
     AlreadyWhole,
-    /// The commit may wait for the save to be fetched, and must then call [`KeyState::release_proposer`].
+    /// The request to confirm a save got one of the key's limited slots, and may wait for the save to be
+    /// fetched. The caller must then free the slot with [`KeyState::release_proposer`].
     Admitted,
     TooMany,
 }

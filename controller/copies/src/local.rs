@@ -91,8 +91,8 @@ impl LocalReplica {
         let (sender, mut to_verify) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // Wait until the local Raft state records this directory's id. That state then also lists every
-            // save that this member's previous directory has confirmed.
+            // Wait until the local Raft state records this directory's id. Every commit that relied on this
+            // member's previous directory precedes that log entry, so the state then lists all such saves.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }

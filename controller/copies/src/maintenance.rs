@@ -50,7 +50,7 @@ pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option
 async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
     let member = raft.id();
     let recorded = raft.view().copies()?.voters.directories.get(&member).copied();
-    // Wait with the proposal until the cluster's initialization is applied: it must list the voters.
+    // Propose only once the cluster's initialization is applied, since the command must list the voters.
     if recorded != directory && raft.view().cluster()?.is_some() {
         let command = ReplicasCommand::Directory { member, directory, voters: raft.voters()? };
         raft.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
@@ -151,7 +151,7 @@ fn open_directory(
     }
     let mut measured_bytes = None;
     if opening.needs_size(&new) {
-        // Include ownership claims and write probes, which version 0.5 counts in the marker's size too.
+        // Add the ownership records and write-test files, which a marker from version 0.5 counts in `bytes`.
         let others = [disk.list(&Folder::Owners.path())?, disk.list(&Folder::Probes.path())?].concat();
         measured_bytes = Some(disk.measure()? + others.iter().map(|(_, size)| size).sum::<u64>());
     }
@@ -170,7 +170,7 @@ fn open_directory(
         Some(found) if found == marker => found,
         found => match own.write_file(COPY_MARKER, marker.text().as_bytes()) {
             Ok(()) => marker,
-            // If the write fails, as on a read-only disk, use the old marker if it lacks only `inode`.
+            // If the write fails (read-only disk), use the old marker if only its unset `inode` differs.
             Err(error) => found.filter(|found| *found == Marker { inode: 0, ..marker }).ok_or(error)?,
         },
     };
@@ -276,7 +276,7 @@ impl<'a> Maintenance<'a> {
             note(&written);
             own.state.lock().written = written;
             self.check_claims().await?;
-            // If this cluster's ownership claim is gone from the disk, clear `owned` so that it is rewritten.
+            // If this cluster's ownership record is gone, clear `owned`, so `follow_epoch` writes a new one.
             self.owned.take_if(|(epoch, _)| own.state.lock().epoch < *epoch);
             self.completer.forget_idle_keys();
         }
@@ -325,8 +325,8 @@ impl<'a> Maintenance<'a> {
             *caught_up_at = record.last_index();
         }
         let state = &mut *self.completer.own.state.lock();
-        // Record whether this replica has caught up in this epoch. Saves that were reported lost count as
-        // still missing, since another directory may have them.
+        // Record whether this replica has ever caught up in this epoch. A save that no member has counts as
+        // still to be fetched (`marker.complete` stays before it), since another directory may have it.
         let was_complete =
             state.marker.voters.as_ref().is_some_and(|it| it.epoch == *epoch && it.was_complete);
         state.marker.voters =
@@ -390,8 +390,8 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     Ok(is_announced(&completer.raft.view().copies()?.voters.sets, completer.raft.id(), &witnesses))
 }
 
-/// Copies the ownership claims of clusters that owned the store earlier into this replica. They identify an
-/// older backup of the files as belonging to this store.
+/// Copies from the other replicas the records of which clusters owned the store in earlier epochs. These
+/// records show that a backup of the files made under an earlier owner belongs to this store.
 pub(crate) async fn keep_earlier_claims(completer: &Completer) {
     let mut pauses = CLAIM_PAUSES;
     loop {

@@ -53,7 +53,8 @@ impl Marker {
     }
 
     /// Adapts a marker found on disk to this member. Another cluster's directory keeps its id and voter list,
-    /// which a take-over of the store needs. Another member's directory may be a clone, so it gets `new_id`.
+    /// from which a restored cluster tells whether the directories that it found have every save. Another
+    /// member's directory may be a clone, so it gets `new_id`.
     pub fn for_member(self, cluster_id: &str, member: u64, new_id: DirectoryId) -> Self {
         let own =
             Self { cluster_id: cluster_id.to_owned(), member, complete: 0, collected: 0, ..self.clone() };

@@ -20,14 +20,13 @@ pub(crate) struct LastOpened {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DirectoryFacts {
     pub root: PathBuf,
-    /// The mount point of the file system that has the directory, or would have it.
     pub mount_point: PathBuf,
     pub marker: Option<Marker>,
     pub has_keys: bool,
     pub has_consent: bool,
     pub last: Option<LastOpened>,
     pub owns_store: bool,
-    /// The directory id that the Raft log has for this member, if the cluster owns the store and has saves.
+    /// This member's directory id in the Raft log. `None` unless the cluster owns the store and has saves.
     pub in_use: Option<DirectoryId>,
     pub is_only_voter: bool,
 }
@@ -63,8 +62,9 @@ impl DirectoryFacts {
         })
     }
 
-    /// Returns true if the directory must be measured for [`Self::next_marker`]. That is so for a copied
-    /// directory that this cluster's Raft log cannot vouch for: only its size shows whether it is complete.
+    /// Returns true if [`Self::next_marker`] needs the directory's size, which alone shows whether a copied
+    /// directory is complete. The size is not needed if the directory is this cluster's and this member has
+    /// had a replica before, since every save is then checked against the Raft log.
     pub fn needs_size(&self, new: &Marker) -> bool {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
@@ -101,9 +101,9 @@ impl DirectoryFacts {
     }
 }
 
-/// Returns true if enough voters, the `witnesses`, have recorded `member`'s new directory, so that it may
-/// confirm saves. The old directory and the voters that are not witnesses must not form a majority, or a
-/// restored cluster could trust them and miss those saves. A single voter needs no witness.
+/// Returns true if enough voters know `member`'s new directory for it to confirm saves. `witnesses` are the
+/// voters that have recorded its id. The remaining voters and the old directory must not form a majority, or
+/// a cluster restored from them could miss saves that the new one confirms. A sole voter needs no witness.
 pub(crate) fn is_announced(sets: &[Vec<u64>], member: u64, witnesses: &[u64]) -> bool {
     let unaware = |set: &[u64]| set.iter().filter(|it| **it == member || !witnesses.contains(it)).count();
     sets.iter().all(|set| !set.contains(&member) || set.len() == 1 || 2 * unaware(set) <= set.len())

@@ -85,10 +85,10 @@ pub(crate) struct DirectoryState {
     pub marker: Marker,
     pub written: Marker,
     pub progress: Progress,
-    /// The last Raft log index at which the voter list in the marker file was up to date. The replica never
-    /// reports itself as complete beyond this index.
+    /// The last applied log index at which the marker file on disk listed the current voters. The replica
+    /// reports no progress beyond it, since a majority must store the voter list before it changes again.
     pub noted_index: u64,
-    /// The latest epoch in which any cluster claimed this directory. `foreign_epoch` excludes this cluster.
+    /// The highest epoch in this directory's ownership records. `foreign_epoch` counts only other clusters'.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub space: Space,
@@ -126,8 +126,8 @@ pub(crate) struct ReplicaDirectory {
     bulk_threads: Arc<Semaphore>,
 }
 
-/// Returns true for the kinds of save that even a full replica accepts, so that keys can start or be deleted.
-/// These saves add no data, except that a restore from a backup uploads packs, which do need free space.
+/// Returns true if even a full replica accepts this kind of save, so that a key's backend can still start or
+/// its files be deleted. Such saves add no data, except a restore from a backup, whose packs do need space.
 pub(crate) fn needs_no_room(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Delete | SaveKind::Resume | SaveKind::Restore)
 }
@@ -218,8 +218,7 @@ impl ReplicaDirectory {
         Ok(space)
     }
 
-    /// Fails if this directory replaces an earlier one, and too few voters know that yet. Until they do, it
-    /// must not confirm any save.
+    /// Fails if this directory replaces another and too few voters know that, so it must not confirm saves.
     pub fn check_announced(&self) -> Result<()> {
         if !self.state.lock().marker.is_unannounced {
             return Ok(());

@@ -26,7 +26,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
-/// How long a commit may reuse the confirmations of its save's upload. The commit itself can take this long.
+/// How long a commit may reuse the replicas' confirmations from its save's upload, instead of asking again.
+/// Even fresh confirmations can get this old while the commit's Raft proposal is in flight.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// How long to try to tell another member that a client is reading a save, if its request slots are full.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -153,7 +154,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Returns a majority of replicas that have `save`. Reuses a recent upload's confirmations, at most once.
+    /// Returns a majority of replicas that have `save`. The first call may reuse the replies to its upload.
     pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<ReplicaId>> {
         let recent = {
             let mut confirmed = self.confirmed.lock();
@@ -227,8 +228,7 @@ impl Quorum {
         Ok(listing)
     }
 
-    /// Lists a folder on a majority of replicas, and merges the results. The listing has every committed
-    /// save, provided that a majority of the replicas has caught up.
+    /// Merges a folder's listings from a majority. If a majority has caught up, no committed save is missing.
     pub async fn list(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let voters = self.voters()?;
         let is_majority = |members: &[u64]| {

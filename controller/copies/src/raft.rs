@@ -55,7 +55,7 @@ impl dyn RaftNode {
         Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
     }
 
-    /// Returns a key's saves that are never deleted: checkpoints, and the one that undoes a failed start.
+    /// Returns the saves never to delete: a key's checkpoints, and the save that a failed start reverts to.
     pub(crate) fn protected_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
         let mut saves = self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default();
         saves.extend(self.view().undo_point(key)?);

@@ -50,8 +50,7 @@ pub(crate) struct Reclaimer {
 struct AnchoredKey {
     key: KeyConfig,
     anchor: Completed,
-    /// Whether `anchor` is the save that every replica must have. If not, it may be uncommitted, so its
-    /// parent save must be kept.
+    /// Whether every replica must have `anchor`. If not, it may be uncommitted, so its parent must be kept.
     is_required: bool,
 }
 
@@ -136,8 +135,8 @@ impl Reclaimer {
         // Try older saves too, since a replica with a full disk may be unable to fetch the key's latest.
         let saves = completer.key_store(&key).save_ids().await?;
         for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
-            // Skip a save that deletes the files: it may be uncommitted. If it is committed, the regular
-            // collector handles it.
+            // Never collect up to a save that records the deletion of the key's files, since it may be
+            // uncommitted. If it is committed, the regular collector deletes the files.
             if let Some(anchor) = completer.find_complete(&key, save).await?
                 && anchor.save.kind != SaveKind::Delete
             {
@@ -152,7 +151,8 @@ impl Reclaimer {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
-    /// Deletes a key's old saves, except `history` and saves being read. Returns the latter, minus `history`.
+    /// Deletes a key's saves older than `anchor`, except `history`, protected saves and saves being read.
+    /// Returns the older saves that are being read and are not in `history`.
     async fn collect(
         &self,
         AnchoredKey { key, anchor, .. }: &AnchoredKey,

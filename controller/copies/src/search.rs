@@ -21,7 +21,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingOn {
     All,
-    /// A majority suffices for optional objects: those of earlier saves, or those a drone can upload again.
+    /// For an object that the caller can do without: one of an older save, or one a drone can upload again.
     Majority,
 }
 
