@@ -25,9 +25,7 @@ pub struct Limits {
     pub linger: Duration,
 }
 
-/// File descriptors reserved for uses other than connections.
 const OPEN_FILES_RESERVE: u64 = 256;
-/// File descriptors used by each worker's runtime.
 const OPEN_FILES_PER_WORKER: u64 = 4;
 /// Cap on client connections, regardless of the open files limit.
 const CONNECTIONS_MAX: u64 = 100_000;

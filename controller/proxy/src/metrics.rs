@@ -6,7 +6,6 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::time::Duration;
 
-/// Upper bounds of the latency histograms' buckets, in seconds.
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0, 60.0];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
@@ -44,7 +43,6 @@ impl Default for Metrics {
     }
 }
 
-/// A guard that increments a gauge until it is dropped.
 #[derive(Debug)]
 pub(crate) struct GaugeGuard<'a>(&'a Gauge);
 

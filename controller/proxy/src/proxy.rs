@@ -56,7 +56,6 @@ pub(crate) struct Proxy {
     pub(crate) stopping: CancellationToken,
     /// Cancelled when upgraded connections must end.
     pub(crate) ending: CancellationToken,
-    /// Tracks the open client connections, including upgraded ones.
     pub(crate) connections: TaskTracker,
     pub(crate) workers: Workers,
     epoch: Instant,
@@ -127,7 +126,8 @@ impl Proxy {
         }
     }
 
-    /// Looks up a connection token, or a key URL's [`Question`] as text, in the cache or at the controller.
+    /// Looks `token` up in the route cache, or else asks the controller and waits at most `hold`. `token` is
+    /// a connection token or, for a key URL, a [`Question`] formatted as `VERB/HOST/TOKEN`.
     pub(crate) async fn look_up(&self, token: &str, hold: Duration) -> Result<Found, ProxyError> {
         let lookup = self.routes().lookup(token, self.now_ms());
         let answer = match lookup {
@@ -142,7 +142,8 @@ impl Proxy {
         let host = Question::parse(token).map_or("", |question| question.host);
         let routes_are_scarce = self.routes().are_scarce();
         let mut slot = self.slots.wait(host, routes_are_scarce).ok_or(ProxyError::Busy)?;
-        // Fail a browser navigation at once if there is no drone, since its page keeps retrying.
+        // If no drone can run the backend, fail a browser navigation (recognized by its short `hold`) at
+        // once. The browser then shows an error page that retries by reloading itself.
         let is_over = |progress: &Progress| match progress {
             Progress::Waits(reason) => *reason == ProxyError::NoDrone && hold <= self.limits.hold_navigation,
             Progress::Answered(_) => true,

@@ -22,7 +22,6 @@ use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The ALPN protocols, in order of preference.
 const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 /// How long to wait for connections to close after cancelling them.
 const END_MAX: Duration = Duration::from_secs(1);
@@ -134,8 +133,9 @@ impl Server {
         self.end().await;
     }
 
-    /// Drains the proxy for a restart. Accepts connections as long as possible, since the next proxy starts
-    /// only afterwards. Gives each request at least [`Limits::stop`], but awaits no upgraded connections.
+    /// Drains the proxy for a restart. The next proxy starts only after this one exits, so this one keeps
+    /// accepting while its earlier requests finish. Each request gets at least [`Limits::stop`] to finish.
+    /// Upgraded connections, such as WebSockets, are closed without waiting for them to end.
     pub async fn stop_for_restart(mut self, hurry: impl Future<Output = ()>) {
         self.socket = None;
         let proxy = &self.proxy;
@@ -148,7 +148,8 @@ impl Server {
             if timeout(proxy.limits.stop, proxy.wind_down.later.wait()).await.is_err()
                 || !proxy.wind_down.earlier.is_empty()
             {
-                // Close upgraded connections first, since busy WebSockets could keep requesting saves.
+                // Close upgraded connections before waiting for the pending saves of backends' files, since a
+                // busy WebSocket could keep requesting more saves.
                 proxy.ending.cancel();
                 proxy.saves.drain().await;
             }

@@ -9,8 +9,8 @@
 //! A lookup has no timeout, since its response comes only when the backend is ready. Instead the proxy
 //! monitors the controller, and disconnects if it is partitioned from the others.
 //!
-//! A proxy that asks for saves moves to the leader, where the drones have their sessions. A follower would
-//! have to relay each request. The old session is used until the new one is open.
+//! A proxy that requests saves of backends' files reconnects to the Raft leader, since the drones are
+//! connected there and a follower would relay each request. It uses the old session until the new one opens.
 
 use crate::http::response::ProxyError;
 use crate::proxy::Proxy;
@@ -54,7 +54,6 @@ const SETTLED: Duration = Duration::from_secs(1);
 /// Maximum size of a controller's message. A route's user data is limited to a few KiB.
 const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Why a session ended or could not be opened.
 #[derive(Debug, thiserror::Error)]
 enum End {
     #[error("{0}")]
@@ -63,7 +62,6 @@ enum End {
     NotReady,
 }
 
-/// A socket to a controller after a successful handshake.
 struct Opened {
     url: String,
     socket: Socket,
@@ -86,7 +84,6 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Keeps a session with a controller, reconnecting forever.
     pub(crate) async fn run(self) {
         let mut backoff = BACKOFF;
         loop {
@@ -124,7 +121,7 @@ impl Session {
         }
     }
 
-    /// Opens a session with the leader, once another controller leads and this proxy is asking for saves.
+    /// Waits until this proxy requests file saves while `url` is not the leader, then connects to the leader.
     async fn open_at_leader(&self, url: &str) -> Opened {
         loop {
             let requests = self.proxy.saves.request_count();
@@ -153,7 +150,8 @@ impl Session {
             cluster: &self.proxy.cluster,
             socket: "proxy-socket",
             message_bytes_max: MESSAGE_BYTES_MAX,
-            // Do not replace a working session with one whose network path drops large packets.
+            // When moving to the leader, first test that the network path to it carries large packets, so
+            // that a working session is not replaced by a broken one.
             needs_large_packets: occasion == OpenReason::MoveToLeader,
         };
         let certificates_cursor = match occasion {
@@ -307,7 +305,7 @@ impl Session {
                         updated.notify_one();
                     }
                 }
-                // Only Plane's proxies order certificates themselves.
+                // Ignore this reply: only the Plane project's proxies order their own certificates.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may send unknown messages. They may hold tokens, so they are not logged.
                 Err(error) => {

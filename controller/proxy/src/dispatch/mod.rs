@@ -76,8 +76,8 @@ impl Proxy {
         let answered = match named {
             Ok(NamedHost::Unknown) => {
                 let is_foreign = request::named_host(&parts).is_some_and(|host| self.is_foreign(host));
-                // Route by the token in the path even if the host is not the cluster's, since the token may
-                // be valid for that host. Report an unknown host only if the token is missing or unknown.
+                // Route by the token in the path even if the host is outside the cluster, since its route may
+                // allow that host. Return `UnknownHost` only if the token is missing or unknown.
                 answer_by_token(context, parts, body).await.map_err(|own| match own {
                     ProxyError::BadRequest(Refusal::NoToken) | ProxyError::Unknown if is_foreign => {
                         ProxyError::UnknownHost
@@ -93,9 +93,9 @@ impl Proxy {
             self.undelivered.responded(&record.key_id, backend, answered.as_ref().err().copied());
         }
         let mut response = answered.unwrap_or_else(|own| {
-            // Send the error as HTML if the browser will display it, even after a form submission: for plain
-            // text it would fetch the favicon, and so start the key's backend. A 503 for a form stays plain
-            // text, since the HTML page reloads itself and would lose the form's data.
+            // Send the error as HTML if the browser will display it, even after a form submission. With plain
+            // text the browser requests the favicon, which would start the key's backend. A 503 for a form is
+            // still plain text, since the HTML page reloads itself and would lose the form's data.
             let is_page = for_person || (is_displayed && own.status() != StatusCode::SERVICE_UNAVAILABLE);
             own.response(is_page, for_key).map(Content::own)
         });

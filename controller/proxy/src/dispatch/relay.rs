@@ -37,7 +37,7 @@ impl Relay {
         target: PathAndQuery,
         prepare: impl FnOnce(&mut Parts, &RequestBody),
     ) -> (Request<RequestBody>, Self) {
-        // Never upgrade a request with a body, since the backend is asked to close that connection.
+        // Never upgrade a request with a body, since `forward` sends it with `Connection: close`.
         let protocol = if body.is_end_stream() { request::upgrade(&parts) } else { None };
         let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
         prepare(&mut parts, &body);

@@ -30,7 +30,7 @@ pub(super) fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }
 
-/// Returns the value of cookie `name`. Returns `None` for duplicates, since the proxy did not set them all.
+/// Returns the value of cookie `name`, or `None` if it occurs twice, since the proxy cannot have set both.
 pub(crate) fn read<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     let value = values.next()?;
@@ -54,8 +54,8 @@ pub(crate) fn hide(headers: &mut HeaderMap) {
     };
 }
 
-/// Removes every `Set-Cookie` that could set a proxy cookie. The name is matched anywhere in the line,
-/// because browsers send the value of a nameless cookie as if it were a pair.
+/// Removes every `Set-Cookie` that could set one of the proxy's cookies. It matches the name anywhere in the
+/// line, since a browser sends the nameless cookie `=NAME=VALUE` back as `NAME=VALUE`.
 pub(crate) fn protect(headers: &mut HeaderMap) {
     remove_values(headers, "set-cookie", |value| mentions(value, TOKEN));
 }

@@ -48,8 +48,8 @@ impl<'a> SetCookie<'a> {
         self.attributes.iter().filter(|it| !is_named(it)).flat_map(|attribute| ["; ", attribute]).collect()
     }
 
-    /// Returns a `Set-Cookie` value that deletes the cookie in the scope that the backend asked for. A script
-    /// or an older proxy may have stored the cookie in that scope, where it would outlive a logout.
+    /// Returns a `Set-Cookie` value that deletes the cookie under the backend's original `Domain` and `Path`.
+    /// A script or an older proxy may have stored the cookie with those, and that one would outlive a logout.
     fn deletion(&self) -> String {
         format!("{}=; Max-Age=0{}", self.name, self.without(&["max-age", "expires"]))
     }
@@ -90,7 +90,8 @@ impl<'a> KeyCookies<'a> {
                 (None, _) => passed.push(pair.clone()),
                 (Some((_, owner)), _) if owner != key_id => {}
                 (Some((name, _)), None) => passed.push(format!("{name}={value}")),
-                // If the script-readable copy was sent too, forward only that, so scripts and backend agree.
+                // Skip `NAME~KEY_ID` if the browser also sent its copy `NAME`, which scripts can change. The
+                // backend then sees the same value as the page's scripts.
                 (Some((name, _)), Some(_)) if names.contains(name) => {}
                 (Some((name, _)), Some(value)) => {
                     passed.push(format!("{name}={value}"));
@@ -134,7 +135,8 @@ impl<'a> KeyCookies<'a> {
     }
 }
 
-/// Sets the cookies in `lines`, followed by the response's own, each mapped through `replace`.
+/// Rebuilds the `Set-Cookie` headers: first `lines`, then the response's own cookies. For each of the latter,
+/// `replace` returns the header values that take its place, or `None` to keep it.
 fn rewrite(
     headers: &mut HeaderMap,
     mut lines: Vec<String>,

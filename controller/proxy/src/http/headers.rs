@@ -50,7 +50,6 @@ pub(crate) fn mentions(value: &[u8], word: &str) -> bool {
     value.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// Removes the values of the header `name` that match `is_removed`, and keeps the others in order.
 pub(crate) fn remove_values(headers: &mut HeaderMap, name: &'static str, is_removed: impl Fn(&[u8]) -> bool) {
     let kept: Vec<_> =
         headers.get_all(name).iter().filter(|value| !is_removed(value.as_bytes())).cloned().collect();

@@ -23,8 +23,9 @@ pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: Soc
     let is_local =
         ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"].iter().any(|own| own.eq_ignore_ascii_case(name));
     let is_published = authority.parse() == Ok(backend) || (port == backend.port() && (is_asked || is_local));
-    // Match the container's port 8080 only in `http:` URLs of the requested, non-local host. With `https:`
-    // that port leads to a proxy, and on `localhost` it may be another program's sign-in callback.
+    // Port 8080, on which a backend listens inside its container, counts only in an `http:` URL of the
+    // requested host, and not if that host is local. An `https:` URL with that port leads to a proxy, and
+    // `localhost:8080` may be another program's sign-in callback.
     let is_in_container = port == CONTAINER_PORT && is_asked && !is_local && url.starts_with("http:");
     (is_published || is_in_container).then_some(path)
 }

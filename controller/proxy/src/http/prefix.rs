@@ -13,7 +13,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use std::net::SocketAddr;
 
-/// The minimum length of a token issued by one connect request, which has a nonce, a tag and a secret.
+/// The minimum length of a connection token, which encodes a nonce, an authentication tag and a secret.
 const ISSUED_TOKEN_BYTES_MIN: usize = 128;
 /// The minimum length of a static token, which all users of a backend share and which contains a secret.
 pub(crate) const STATIC_TOKEN_BYTES_MIN: usize = 32;

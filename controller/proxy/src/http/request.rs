@@ -108,8 +108,8 @@ pub(crate) fn named_host(parts: &Parts) -> Option<&str> {
     parts.uri.authority().map(Authority::as_str).or_else(|| parts.headers.get(header::HOST)?.to_str().ok())
 }
 
-/// Validates and returns the request's host: `:authority`, the authority of an absolute target, or `Host`. If
-/// there are two they must match, since the backend sees only one.
+/// Validates and returns the request's host, from the URI (`:authority` in HTTP/2) or the `Host` header. If
+/// the request has both, they must match, since the backend sees only one.
 pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
     // Refuse TRACE, since the backend would echo the verified headers to the client.
     if parts.method == Method::CONNECT || parts.method == Method::TRACE {

@@ -41,7 +41,7 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
-    /// Wraps a client's body. If connections `are_scarce`, a refused upload is closed instead of drained.
+    /// Wraps a client's body. If connections `are_scarce`, a refused request's body is not read to its end.
     pub(crate) fn new(head: &Parts, incoming: Incoming, silence_max: Duration, are_scarce: bool) -> Self {
         Self {
             incoming: Some(incoming),
@@ -59,7 +59,6 @@ impl RequestBody {
         (!self.is_end_stream()).then(|| self.progress.get_or_insert_default().clone())
     }
 
-    /// Completes when the client has been silent for too long.
     fn poll_silence(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let silence_max = self.silence_max;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(silence_max)));

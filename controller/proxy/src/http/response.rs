@@ -195,7 +195,8 @@ impl ProxyError {
     }
 
     fn page(self, for_key: bool) -> String {
-        // These errors occur only after the proxy has waited, so a key's status page may reload at once.
+        // The proxy returns these errors only after making the request wait, so at a key's host the status
+        // page can reload itself without a further delay.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController

@@ -7,7 +7,6 @@ use hyper::header::HeaderMap;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Reads an address, or a range of them in CIDR notation.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
     let (address, prefix_bits) = parse_range("trusted-proxies", text)?;
     // Peers' addresses are canonical, so `::ffff:10.0.0.0/104` must become `10.0.0.0/8`.

@@ -17,11 +17,11 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// The first interval between checks whether a half-closed client has sent a reset. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The longest interval between checks whether a half-closed client has left. A client that half-closes
-/// during a response cannot be probed, so it counts as gone once that response has been idle for this long.
+/// The longest interval between checks whether a half-closed client has left. Once a response has begun, its
+/// first byte cannot be sent early to test for a reset. A client that half-closes then counts as gone when
+/// the response has been idle for this long.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Counts the requests on one connection by reference counting: each request holds a clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Requests {
     /// A reference count of the requests whose response head is not ready yet. Each holds a clone.
@@ -29,18 +29,17 @@ pub(crate) struct Requests {
     /// A reference count of the requests whose response body has not ended yet. Each holds a clone.
     pub(crate) unfinished: Arc<()>,
     /// Whether the connection must end with a TCP reset unless its response completes, even if the proxy is
-    /// killed. Set if the client would take a FIN as confirmation that its write was saved, and when a
-    /// response is aborted because saving the backend's files has failed.
+    /// killed. Set for a tunnel or HTTP/1.0 stream that waits for file saves, whose client would take a
+    /// normal close to mean that its write was saved. Also set when a failed save aborts a response.
     pub(crate) must_reset: Arc<AtomicBool>,
 }
 
 impl Requests {
-    /// Returns whether a response is still pending or being sent.
     pub(crate) fn is_busy(&self) -> bool {
         Self::any(&self.unfinished)
     }
 
-    /// Returns whether any request holds a clone of `count`, beyond the connection's and its service's two.
+    /// Returns whether a request holds a clone of `count`. `HalfClose` and hyper's service hold two others.
     fn any(count: &Arc<()>) -> bool {
         Arc::strong_count(count) > 2
     }

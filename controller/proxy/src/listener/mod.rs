@@ -37,11 +37,11 @@ const STREAMS_MAX: u32 = 100;
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The HTTP/2 flow control window of a connection. It is large, so that stalled uploads do not block others.
 ///
-/// It also limits how many small DATA frames h2 buffers. h2 charges each frame 256 bytes minus its length,
-/// against half of this window. That leaves room for one stream's whole window in frames of 8 bytes.
+/// It also limits how many small DATA frames the h2 crate buffers. Each costs 256 bytes minus its length,
+/// from a budget of half this window. That budget suffices if one stream fills its window with 8-byte frames.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Limit on the HTTP/2 streams that a client resets before the proxy accepts them. It is more than one poll
-/// can read. The same limit applies to the streams that the proxy resets because of a client's errors.
+/// Limit on the HTTP/2 streams that a client cancels before the proxy accepts them. One poll of a connection
+/// reads fewer streams than this. It also limits the streams that the proxy resets for a client's errors.
 const RESETS_MAX: usize = 8_192;
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// How long a TLS handshake may wait for a certificate. The limit leaves time for the rest of the handshake.
@@ -54,7 +54,8 @@ const BUSY_POLL: Duration = Duration::from_millis(200);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
-    // Make a restart wait for this accept loop, so that it cannot miss a connection that was just accepted.
+    // Count this accept loop as an unfinished request. A proxy that drains for a restart then waits for the
+    // loop to end, and cannot exit before a connection that was just accepted is counted.
     let _accepting = proxy.wind_down.later.token();
     let mut complained: Option<Instant> = None;
     let mut complain = |problem: &dyn std::fmt::Display| {
@@ -92,7 +93,6 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
     }
 }
 
-/// The state of a client's connection, apart from its socket.
 struct Accepted {
     proxy: Arc<Proxy>,
     origin: Origin,

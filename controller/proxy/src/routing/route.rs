@@ -74,8 +74,8 @@ impl Route {
     /// Returns whether a request to `host` may use this route. The host must be the cluster or a subdomain of
     /// it, and must match the route's subdomain if it has one or [`Self::exact_host`] is set.
     ///
-    /// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
-    /// 443, since a cluster without a port is reached by HTTPS.
+    /// Clients omit their scheme's default port, so the comparison ignores `:80` if the cluster's name ends
+    /// with it. Otherwise it ignores `:443`, since a cluster without a port is reached by HTTPS.
     pub(crate) fn allows_host(&self, host: &HeaderValue) -> bool {
         self.allows_host_of(&self.cluster, host)
     }

@@ -7,7 +7,7 @@
 //!       └────────────────────────┴───── BackendRemoved, answered: none ────────┘  └───┘
 //! ```
 //!
-//! For a key URL, the text of a [`Question`] takes the place of the token.
+//! A request to a key URL is looked up and cached under a [`Question`], formatted as `VERB/HOST/TOKEN`.
 //!
 //! Invariants:
 //!
@@ -90,7 +90,8 @@ struct CachedRoute {
 }
 
 impl CachedRoute {
-    /// Returns whether a controller confirmed the route recently enough to use it (invariant 2).
+    /// Returns whether the route's last confirmation by a controller is recent enough to use the route:
+    /// within `trust_ms`, and also within `CONFIRMED_WITHIN_MS` while a controller is connected.
     fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
         let age_ms = now_ms.saturating_sub(self.confirmed_ms);
         self.is_trusted(now_ms) && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
@@ -119,7 +120,7 @@ pub(crate) struct Routes {
     /// The tokens whose lookups must be sent to the controller.
     to_ask: HashSet<Arc<str>>,
     pub(crate) is_connected: bool,
-    /// The cluster's default ttl, if known, which is the `trust_ms` of a route without its own ttl.
+    /// The cluster's default key ttl, if known. It limits the unconfirmed use of a route that has no ttl.
     lease_ms: Option<u64>,
     uses: u64,
 }
@@ -127,8 +128,8 @@ pub(crate) struct Routes {
 impl Routes {
     /// Looks `token` up in the cache, and queues any needed query for [`Self::take_questions`].
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
-        // Let a lookup that only finds a backend (`Find`) use the route cached by one that may start it
-        // (`Start`). Do not refresh that route, since repeating the `Start` could start a backend.
+        // A key URL's `Find` lookup never starts a backend, but a `Start` lookup may. Let a `Find` use the
+        // route cached by a `Start`. Do not refresh it, since resending the `Start` could start a backend.
         if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
             let start = Question { verb: Verb::Start, ..find }.to_string();
             let known = self.known.get(start.as_str());
@@ -255,7 +256,8 @@ impl Routes {
         Route { holder, ..Route::new(info, backend) }
     }
 
-    /// Returns the token holders that have open requests or a usable route, and evicts all others.
+    /// Evicts the expired routes. Returns descriptions of the tokens that still have a cached route or open
+    /// requests, so that a controller can check them for revocation, and forgets the other tokens.
     pub(crate) fn holders_in_use(&mut self, now_ms: u64) -> Vec<TokenHolder> {
         self.retain(|_, known| known.is_trusted(now_ms));
         self.holders.retain(|_, holder| Arc::strong_count(holder) > 1);
@@ -345,7 +347,6 @@ impl Routes {
         }
     }
 
-    /// Dequeues the tokens to look up at the controller.
     pub(crate) fn take_questions(&mut self) -> Vec<Arc<str>> {
         let questions = std::mem::take(&mut self.to_ask).into_iter();
         let is_wanted = |token: &Arc<str>| {

@@ -28,8 +28,8 @@ pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
     used >= max - max / 4
 }
 
-/// Divides the proxy's request slots fairly among keys. It does not reuse the controllers' and drones'
-/// `Shares` type, since a new request must be able to displace a waiting one, and cached routes need no lock.
+/// Divides the proxy's request slots fairly among keys. Unlike with `Shares`, the permit pool of controllers
+/// and drones, a new request can evict a waiting one, and a request with a cached route needs no lock.
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
     /// The bound on client connections, on waiting requests, and on requests in progress.
@@ -82,8 +82,8 @@ impl RequestSlots {
 
     /// Takes a slot to wait for a route. If `host` has used up its share, its oldest request is displaced.
     ///
-    /// All requests to `/TOKEN/` URLs count as one host, since a token does not reveal its backend. That does
-    /// not starve a ready backend, whose route arrives long before its request would be displaced.
+    /// Requests to `/TOKEN/` URLs share one queue, since their backends are unknown until the lookup ends. A
+    /// request for a ready backend is not starved: its route arrives long before newer requests displace it.
     pub(crate) fn wait<'a>(&'a self, host: &'a str, routes_are_scarce: bool) -> Option<WaitSlot<'a>> {
         let waiters = &mut *self.waiters.lock();
         let held = waiters.by_host.get(host).map_or(0, BTreeMap::len);
@@ -153,7 +153,8 @@ impl InUse {
 impl Drop for InUse {
     fn drop(&mut self) {
         self.backend.end_use();
-        // Untie the task from this token's revocation, since a load balancer reuses connections across users.
+        // Stop a revocation of this token from aborting the current task. The task may serve another user's
+        // request next, since a load balancer reuses its connections across users.
         closing::serve(None);
     }
 }

@@ -21,10 +21,11 @@ const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 /// When a response body requests the file save that releases its buffered pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// Delay the save by [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], so that one save covers more pieces.
+    /// Delay each save so that it covers more of the body. The first waits up to [`SMALL_BODY_WITHIN`] for
+    /// the body, and a stream of small chunks requests at most one save per [`TRICKLE_PAUSE`].
     Batched,
-    /// Request the save at once. Used with `save: always`, where a delay would also slow down read-only
-    /// requests. As an exception, the head of a response of known length waits up to [`SMALL_BODY_WITHIN`].
+    /// Request each save at once, since under `save: always` a delay would also slow down read-only requests.
+    /// Only if the body's length is known, the first save waits up to [`SMALL_BODY_WITHIN`] for the body.
     Prompt,
 }
 

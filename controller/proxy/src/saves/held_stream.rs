@@ -11,8 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Maximum bytes per read from the backend. Reads use a stack buffer, so a quiet connection keeps no buffer.
 const PIECE_BYTES_MAX: usize = 32 * 1024;
 
-/// Marks a 101 response whose tunnel waits for file saves. A client may take EOF as confirmation of its
-/// writes, so its connection must end with a reset unless a save followed the backend's EOF.
+/// Marks a 101 response whose tunnel delays the backend's output until the backend's files are saved. A
+/// client may take EOF to mean that its writes are saved, so the client's connection must end with a TCP
+/// reset unless a save succeeded after the backend's EOF.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldUpgrade;
 

@@ -1,10 +1,10 @@
-//! Waits for saves of backends' files, and batches the waits into save requests to the controller.
+//! Delays responses until their backends' files are saved, and batches the save requests to the controller.
 //!
 //! Invariants:
 //!
-//! 1. A wait is released only by a request that was dequeued for sending after the wait began.
-//! 2. Each backend has at most one request in flight. The waits that begin meanwhile share the next one.
-//! 3. A wait survives the loss of the backend or the session. It ends with a response, or with the timeout.
+//! 1. A response is released only by a save request that was dequeued after the response began to wait.
+//! 2. Each backend has at most one save request in flight. Responses that arrive meanwhile share the next.
+//! 3. Waiting outlasts the backend and the controller session. It ends with a reply or a timeout.
 
 pub(crate) mod gate;
 pub(crate) mod held_body;
@@ -70,7 +70,7 @@ impl Wait {
     }
 }
 
-/// The channel of the waits that share one save request. It is set to true on success, and else dropped.
+/// Notifies the responses that wait for one save request. It sends true on success, and is dropped otherwise.
 type Waits = watch::Sender<bool>;
 
 struct PendingSave {
@@ -189,7 +189,7 @@ impl Saves {
         }
     }
 
-    /// Drops the requests whose waits have all timed out, so that a lost response blocks no backend.
+    /// Drops the sent save requests that timed out, so that a lost reply cannot block a backend's next save.
     pub(crate) fn expire(&self, now: Instant) {
         let queue = &mut *self.queue.lock();
         let expired = queue.in_flight.remove_if(|save| now >= save.at + self.timeout());

@@ -20,8 +20,8 @@ pub(super) fn opening(status: StatusCode, framers: &[String]) -> Response<Bytes>
     respond(status, "Opening your session", "", &form, Some(framers))
 }
 
-/// Returns a page that asks before switching users. `old` is the user who is still logged in, if any. Its
-/// form posts to the same URL, with an `Origin` that no foreign page can send.
+/// Returns a page that asks before switching users. `old` is the user still logged in, if any. Confirming
+/// posts a form to the same URL with the key's own `Origin` header, which other origins' pages cannot send.
 pub(super) fn confirmation(
     old: Option<Option<&str>>,
     new: Option<&str>,

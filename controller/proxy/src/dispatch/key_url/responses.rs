@@ -71,8 +71,8 @@ pub(super) fn protect_cookies(headers: &mut HeaderMap) {
     remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
 }
 
-/// Protects the proxy's cookies from a backend's response, and the response from other origins. All keys'
-/// pages share the browser's cache, so another key's page could otherwise load the response from there.
+/// Keeps a backend's response from setting the proxy's cookies, and keeps other origins from loading it. All
+/// keys' pages share one browser cache, so another key's page could otherwise load the cached response.
 pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &[String]) {
     let is_update = response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();

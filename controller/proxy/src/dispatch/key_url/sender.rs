@@ -66,7 +66,7 @@ pub(super) fn may_use_cookie(parts: &Parts, origin: &str) -> bool {
 fn can_trust_sender(parts: &Parts, origin: &str) -> bool {
     let referer = parts.headers.get(header::REFERER).and_then(|referer| referer.to_str().ok());
     let is_like_chromium = has(parts, "sec-fetch-mode", "navigate") && has(parts, "sec-fetch-dest", "empty");
-    // If the browser omits `Referer`, take a cookie set by the login page as proof that this page sent it.
+    // Without a `Referer`, take the login page's short-lived cookie as proof that the request came from it.
     let follows_page = is_anonymous(parts) && cookie::read(&parts.headers, cookie::PAGE).is_some();
     referer.and_then(|referer| referer.strip_prefix(origin)).is_some_and(|path| path.starts_with('/'))
         || (is_like_chromium && !parts.headers.contains_key("sec-purpose"))
