@@ -39,7 +39,6 @@ const CERTIFICATE_LIFETIME_MS: RangeInclusive<u64> = 30_000..=315_360_000_000;
 const FIRST_TOKEN: &str = "first";
 const FIRST_TOKEN_MS: u64 = 60 * 60 * 1000;
 const FIRST_TOKEN_CONTROLLERS: u32 = 2;
-/// Name of the join token with which this machine is admitted.
 const OWN_TOKEN: &str = "init";
 /// Name under which the cluster stores the bootstrap token as an access token.
 const BOOTSTRAP_NAME: &str = "bootstrap";
@@ -289,8 +288,8 @@ async fn set_up(
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
         if args.files_backup.is_some() && !machine.has(MachineRole::Drone) {
-            // Take ownership of the built-in store: backups require an owner, and only a drone would
-            // otherwise claim it. `accept_loss` is safe, because the store is new and has no saves to lose.
+            // Make this cluster the built-in store's owner, which backups require. A drone would do that, but
+            // none runs here. `accept_loss` is safe, because the store is new and has no saves to lose.
             let accept_loss = true;
             retry_until_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }

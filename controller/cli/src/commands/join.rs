@@ -118,7 +118,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     machine.write(&layout)?;
     let joined = match joiner.join(&request).await {
-        // The join token expired or was used up since the checks, so undo `machine.write` above.
+        // The join token expired or was used up during the checks above, so delete the machine's record.
         Err(error) if !is_resumed && is_final(&error) => {
             delete(&layout.path(RECORD))?;
             return Err(unchanged(error));
@@ -179,8 +179,7 @@ fn unchanged(error: ClientError) -> CliError {
     failed!("nothing was changed: {}", machine::plain(error.into()))
 }
 
-/// Returns the roles that the token allows. If it has used up its controller admissions, returns a single
-/// role: drone if allowed, or else proxy.
+/// Returns the token's roles, or just one (drone if allowed, else proxy) if its controller slots are used up.
 fn default_roles(token: &JoinTokenInfo) -> BTreeSet<MachineRole> {
     let is_used_up = token.roles.contains(&MachineRole::Controller) && token.controllers_left == 0;
     let other = [MachineRole::Drone, MachineRole::Proxy].into_iter().find(|role| token.roles.contains(role));

@@ -1,7 +1,8 @@
 //! `holdfast files backup`: copies each key's last save and its checkpoints to another store.
 //!
-//! The target is a valid store, so `files export` can read it. The source's records of its owners (claims)
-//! are copied too, so that a cluster that takes over the target picks an epoch above that of all its saves.
+//! The target is a valid store, so `files export` can read it. The source's owner records (cluster id, epoch)
+//! are copied too. Saves sort by epoch, and a cluster that later becomes the target's owner needs those
+//! records to pick an epoch above that of every copied save.
 
 use super::args::BackupArgs;
 use super::backup_target::{check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};

@@ -44,8 +44,8 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
     ))
 }
 
-/// Fails if another cluster owns the backup `target`. `claims` lists the source store's owners as (cluster
-/// id, epoch). After `holdfast files move`, `claims` may lack earlier owners that `target` still records.
+/// Fails if the backup's latest owner is neither this cluster nor in `claims`, the source store's owners as
+/// (cluster id, epoch). Ignores earlier owners, which `claims` may lack after `holdfast files move`.
 pub(super) async fn check_claims(
     target: &Store,
     source: &SourceStore<'_>,
@@ -63,7 +63,8 @@ pub(super) async fn check_claims(
         return Ok(());
     };
     let mut advice = "Name an unused prefix or directory".to_owned();
-    // A shared past owner means that the target's owner is a restored copy of this cluster, maybe a test.
+    // If both stores have had the same owner, the backup's current owner is a cluster that was restored from
+    // this one's state, perhaps as a test. Then tell the operator how to take the backup back.
     if let Some(shared) = present.iter().rposition(|claim| claims.contains(claim)) {
         let later = present.iter().filter(|claim| claim.1 >= present[shared].1).filter(is_foreign);
         let objects =

@@ -57,7 +57,7 @@ pub(super) async fn each_key<'a, T, F: Future<Output = Result<T, CliError>>>(
     (done, failures)
 }
 
-/// Writes the ownership claims that the target lacks, which also creates a `file://` store.
+/// Writes the owner records (cluster id, epoch) that `target` lacks. This creates a missing `file://` store.
 pub(super) async fn copy_claims(claims: &[(String, u64)], target: &Store) -> Result<(), CliError> {
     let present = target.claims().await?;
     for (cluster_id, epoch) in claims.iter().filter(|claim| !present.contains(claim)) {

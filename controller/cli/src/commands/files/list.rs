@@ -33,8 +33,7 @@ fn totals_table(totals: BTreeMap<String, (u64, u64)>, limit: usize) -> String {
     }))
 }
 
-/// Lists keys with files. Controllers sort only by name, so sorting by size has to read every page, and then
-/// also prints the totals.
+/// Lists keys with files. Controllers sort only by name, so sorting by size reads all pages, and adds totals.
 pub(super) async fn run(
     client: &Client,
     mut filter: KeyFilter,

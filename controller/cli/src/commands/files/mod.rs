@@ -106,7 +106,7 @@ pub(crate) async fn run(
 
 async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<FilesInfo>), CliError> {
     let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
-    // After a take-over, the store may have saves of a key that the cluster has no record of.
+    // Allow for a key without a record: the store may have saves by a cluster that owned it before.
     Ok((saves, if_found(client.files(&of.name, &of.namespace).await)?))
 }
 
@@ -123,8 +123,8 @@ pub(crate) fn plain(error: CliError) -> CliError {
     }
 }
 
-/// Requests a save, and repeats the request while the backend is terminating and may still write. One request
-/// is not enough, since a controller waits for less than a grace period.
+/// Requests a save, and repeats the request while the backend is terminating and may still write. A
+/// controller responds sooner than the backend's grace period for exiting ends, so one request is not enough.
 async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
     let began = Instant::now();
     let request = FilesRequest::new(&of.name, &of.namespace);

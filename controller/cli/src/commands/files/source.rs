@@ -61,7 +61,7 @@ pub(super) struct SourceStore<'a> {
 }
 
 impl<'a> SourceStore<'a> {
-    /// Opens the store `info`. Trusts the cluster's record that it owns the store, without asking the store.
+    /// Opens the store `info` if the cluster lists itself as the owner. Does not check that in the store.
     pub(super) async fn on_record(
         client: &'a Client,
         access: Access<'_>,
@@ -88,8 +88,8 @@ impl<'a> SourceStore<'a> {
         Ok(keys)
     }
 
-    /// Returns the save from which the key would start. After a take-over, an external store may have a later
-    /// save than the record names.
+    /// Returns the save from which the key would start. That may be later than the save in the cluster's
+    /// record, if another cluster owned this external store before and saved the key there.
     pub(super) async fn last_save(&self, key: &SourceKey) -> Result<Option<Save>, CliError> {
         let known = key.known.map(|save| save.id);
         if self.store.url() == CLUSTER_STORE || known.is_some_and(|id| id.generation.epoch == self.epoch) {
@@ -138,8 +138,7 @@ impl<'a> SourceStore<'a> {
     }
 }
 
-/// Merges the cluster's `records` for the store at `url` with `heads`, the last saves found in that store.
-/// Omits keys whose record names another store.
+/// Merges `records` with `heads`, the last saves in the store at `url`. Omits keys recorded in another store.
 fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKey> {
     let mut found = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();

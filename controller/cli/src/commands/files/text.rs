@@ -9,7 +9,7 @@ use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
 use std::collections::BTreeMap;
 
-/// The drone name in a [`FilesLoss`] that was recorded by a take-over of the store.
+/// The drone name in a [`FilesLoss`] if the drone is unknown, as after a cluster is restored from a backup.
 const UNKNOWN_DRONE: &str = "an unknown drone";
 
 pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
@@ -74,8 +74,8 @@ pub(crate) fn state_fields(
     ]
 }
 
-/// Formats a note that a key resumed from a save instead of its drone's working copy. Every failover records
-/// this, even if nothing was lost, so the label says "loss" only after a take-over of the store.
+/// Formats the field that says that a key resumed from a save, not from its drone's local files. Every
+/// failover records that, even if nothing was lost, so the label says "loss" only for `UNKNOWN_DRONE`.
 fn loss_field(loss: &FilesLoss, clock: &Clock) -> (&'static str, String) {
     let at = clock.time(loss.at_ms);
     let drone = &loss.drone;

@@ -27,7 +27,7 @@ pub(crate) fn state(kept: &KeptKeyInfo) -> String {
     match (&kept.reason, &kept.backend) {
         _ if kept.suspended => "suspended".to_owned(),
         (Some(reason), _) => clean(reason),
-        // Without a `reason`, the key is held: either by a ready backend or by a program.
+        // `reason` says why a key is not running, so from here on a ready backend or a program holds the key.
         (None, Some(backend)) if backend.from.template != kept.template => {
             "held by another backend".to_owned()
         }

@@ -48,7 +48,6 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
     out.result(&json!({ "name": of.name, "namespace": of.namespace, "existed": existed }), &text)
 }
 
-/// Returns a line that says how long `backup` keeps the files of a deleted key.
 fn retention(backup: &BackupStatus) -> String {
     let target = clean(&backup.target);
     match backup.keep_ms {

@@ -10,7 +10,7 @@ pub(super) async fn prevent(client: &Client, key: &KeyArgs) -> Result<String, Cl
     Ok(consequence(held.as_ref()))
 }
 
-/// Describes the effect of `keys prevent-renewal` on the key `held`. A connect can still start that key.
+/// Describes for the operator what `keys prevent-renewal` does to a key. `held` is `None` if the key is free.
 fn consequence(held: Option<&KeyInfo>) -> String {
     const SUSPENSION: &str = "Until allow-renewal, neither keep nor a key URL starts it.";
     match held {

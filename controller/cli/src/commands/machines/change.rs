@@ -21,9 +21,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 pub(super) const POLL: Duration = Duration::from_millis(500);
-/// Timeout for all machines to apply one version. In the largest clusters they report once a minute.
+/// Timeout for all machines to apply new settings. In the largest clusters they report once a minute.
 const SPREAD_DEADLINE: Duration = Duration::from_secs(5 * 60);
-/// Replaces `SPREAD_DEADLINE` if each machine still awaited has a problem or has sent no report.
+/// The shorter timeout that applies if every machine that is behind has a problem or has sent no report.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const WILL_FOLLOW: &str =
     "The others have the change, and these take it by themselves once they can.";

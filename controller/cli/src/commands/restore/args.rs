@@ -64,7 +64,7 @@ pub(crate) struct RestoreArgs {
     pub(super) place: DirArgs,
 }
 
-/// A restored cluster, and the address of its first machine.
+/// The value of `--join`: the id of the cluster being restored, and the address of its first machine.
 #[derive(Debug, Clone)]
 pub(super) struct NewCluster {
     pub(super) id: String,

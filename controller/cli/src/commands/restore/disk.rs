@@ -30,7 +30,7 @@ fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
     let above = device(mount_point.parent()?);
     let is_mounted = device(&mount_point).is_some_and(|own| Some(own) != above);
     // The replica needs no mount if it has moved: its path is outside the mount point, or its directory has
-    // the recorded id. That a directory exists is no proof: the mount may have hidden an older one.
+    // the id from `files-dir.json`. Mere existence is no proof: the mount may have hidden an older directory.
     let has_moved = !files_dir.starts_with(&mount_point) || directory_id(files_dir) == Some(directory);
     let consent = files_dir.join("NEW");
     (!is_mounted && !has_moved && !consent.exists()).then(|| {

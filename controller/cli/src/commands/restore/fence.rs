@@ -20,7 +20,8 @@ pub(super) enum ControllerProbe {
     Running,
 }
 
-/// Probes by TCP connect alone, so that a hung controller, or one with an expired certificate, is found.
+/// Checks whether a controller runs at `address`. Only opens TCP connections, so that a hung controller, or
+/// one with an expired certificate, also counts as running.
 pub(super) async fn probe(address: IpAddr) -> ControllerProbe {
     let connect = async |port| {
         let to = SocketAddr::new(address, port);

@@ -26,7 +26,8 @@ pub(super) struct MovingMachines<'a> {
 }
 
 impl<'a> MovingMachines<'a> {
-    /// Returns `None` unless this is a controller's machine whose shared settings use store `from` or `to`.
+    /// Prepares to switch all machines to store `to`. Returns `None` unless this is a controller's machine,
+    /// and the settings that all machines share name `from` or `to` as the store.
     pub(super) async fn find(
         client: &'a Client,
         place: &DirArgs,
@@ -87,7 +88,7 @@ impl<'a> MovingMachines<'a> {
         delete(&self.change.layout.path(DRAINED))
     }
 
-    /// Gives all machines the new store, and waits for those that are up. Returns notices for the operator.
+    /// Sets store `to` in all machines' settings, and waits for those that are up. Returns notes to print.
     pub(super) async fn switch(&mut self, from: &str, to: &str) -> Result<String, CliError> {
         let mut next = self.change.authority.clone();
         let settings = &mut next.settings;

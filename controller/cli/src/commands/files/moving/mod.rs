@@ -1,8 +1,9 @@
-//! `holdfast files move`: copies every key with its history to another store, and switches the records.
+//! `holdfast files move`: copies every key with its history to another store, and points its record there.
 //!
-//! The target is claimed in a later epoch than the source, so that the keys' next saves sort after the copied
-//! ones. Every step is idempotent, and nothing is deleted from a bucket or directory. If the source refused a
-//! key's last changes, the key moves with its last save, and its drone saves the rest to the target.
+//! Saves sort by the epoch of their store's owner, so the target gets a higher epoch than the source: new
+//! saves then sort after copied ones. Every step is idempotent, and nothing is deleted from a bucket or
+//! directory. If a key's last changes could not be saved to the source, the key moves with its last save, and
+//! its drone saves the rest to the target.
 
 mod machines;
 
@@ -47,9 +48,9 @@ struct Mover<'a> {
     client: &'a Client,
     source: SourceStore<'a>,
     target: Store,
-    /// The ownership epoch in which this cluster claims the target store.
+    /// The number of this cluster's ownership of the target store. The highest epoch marks the current owner.
     epoch: u64,
-    /// Whether some keys may already use the target store. They cannot start until the drones use it too.
+    /// Whether any key may already point at the target store, and so can start only on that store's drones.
     is_half_done: AtomicBool,
     out: &'a Out,
     /// Warnings already printed, to avoid repeats, since each key is copied several times.
@@ -73,7 +74,7 @@ pub(super) async fn run(
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
     // Choose the default source store. If no store but the target has keys or drones, this is a rerun of a
-    // move, so default to the other store with the highest ownership epoch.
+    // move, so default to the other store that the cluster came to own last (the highest epoch).
     let others = || stores.iter().filter(|store| store.url != target.url());
     let last = others().max_by_key(|store| store.epoch).map(|store| store.url.clone());
     let named =
@@ -103,7 +104,7 @@ pub(super) async fn run(
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
-        // Record now that this cluster owns the target store, so that drones configured with it can use it.
+        // Switch no keys yet, only record that this cluster owns the target, so that its drones can use it.
         mover.switch(&[]).await?;
     }
 
@@ -305,13 +306,13 @@ impl Mover<'_> {
         let files = key.files_in(&self.target);
         let complete = |save: Save| files.complete(save.id, None, verified(&self.source.store));
         let completed = self.source.with_latest(key, save, complete).await?;
-        // Copy all earlier saves that exist: only the drones know the retention period (`--files-keep`).
+        // Copy the history with no age limit, since only the drones know the real limit (`--files-keep`).
         self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
-        // Return the caller's `save` unless a later one was copied: it must equal the cluster's record.
+        // If the id is unchanged, return `save` as given, since all fields must match the cluster's record.
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
     }
 
-    /// Returns the drones that may use the source. The listing does not say which store a drone has.
+    /// Returns all live drones with a store, if any uses the source: `DroneInfo` does not name its store.
     async fn drones_of_source(&self) -> Result<Vec<DroneInfo>, CliError> {
         let stores = self.client.files_stores().await?;
         if !stores.iter().any(|store| store.url == self.source.store.url() && store.drones > 0) {
@@ -332,9 +333,9 @@ impl Mover<'_> {
         }
         for batch in keys.chunks(MOVED_KEYS_MAX) {
             for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
-                // If the cluster refused the key, retry with the save that the cluster has on record. We may
-                // have picked a later save, left by the store's former owner. That save is obsolete if the
-                // key has run in this cluster.
+                // If the cluster refused to switch the key, retry with the save in the cluster's record.
+                // `last_save` may have picked a later save by the cluster that owned the store before, but
+                // that save is obsolete if the key has since run in this cluster.
                 if problem.is_some() && key.has_record && save != key.known {
                     problem = match self.copy(key, key.known).await {
                         Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),
@@ -371,8 +372,8 @@ impl Mover<'_> {
     }
 }
 
-/// Claims the target store unless an earlier run has, and returns the claim's epoch. `earlier` lists the
-/// ownership claims in the source store.
+/// Records this cluster as the owner in the target store, unless an earlier run has, and returns the epoch of
+/// that ownership. `earlier` lists the source store's owners, as (cluster id, epoch).
 async fn claim(
     source: &SourceStore<'_>,
     mut earlier: Vec<(String, u64)>,
@@ -399,8 +400,8 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
-    // Copy the source's past owners to the target, so that the target accepts a backup of the source after a
-    // restore. Claim the target first, or an interruption would leave a past owner as its current owner.
+    // Copy the source's owner records, so that after a restore the target accepts a backup of the source.
+    // This cluster's record goes first, or an interruption would leave a past owner owning the target.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;
@@ -417,7 +418,7 @@ fn target_epoch(
     stores: &[FilesStoreInfo],
 ) -> Option<u64> {
     let record = stores.iter().find(|store| store.url == url);
-    // Whether cluster `id`, which this cluster descends from, moved all its keys out of the target store.
+    // Whether cluster `id`, an earlier owner of the source store, moved all its keys out of the target store.
     let has_left = |id: &str, epoch: u64| {
         record.is_some_and(|store| store.keys == 0)
             && source_claims

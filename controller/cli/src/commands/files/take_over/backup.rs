@@ -25,7 +25,7 @@ pub(crate) struct DamagedKey {
     pub(crate) has_earlier_save: bool,
 }
 
-/// The warnings from [`fill`] that the operator must see before the take-over.
+/// The warnings from [`fill`] that the operator must see before this cluster becomes the store's owner.
 #[derive(Default)]
 pub(crate) struct FillReport {
     pub(crate) damaged: Vec<DamagedKey>,
@@ -33,8 +33,8 @@ pub(crate) struct FillReport {
     pub(crate) mixed: Option<String>,
 }
 
-/// Copies each key's last save, the checkpoints in `records` and the owner records from `backup` to the
-/// built-in store, which this cluster must not own yet. `branch::choose` picks whose saves are copied.
+/// Copies from `backup` to the built-in store, which this cluster must not own yet: each key's last save, the
+/// checkpoints in `records`, and the list of past owners. `branch::choose` picks which owners' saves count.
 pub(crate) async fn fill(
     client: &Client,
     records: &[FilesInfo],
@@ -48,7 +48,7 @@ pub(crate) async fn fill(
     let index = Backup::open(backup).await?;
     let cluster = client.get_cluster().await?;
     let mut copies = (|| built_in.claims()).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
-    // Ignore this cluster's own claim to the store, which an interrupted take-over may have left.
+    // Ignore this cluster's own owner record in the store, which an interrupted run may have written.
     copies.retain(|(id, _)| Some(id) != cluster.cluster_id.as_ref());
     let restored_from = cluster.restored_from.as_ref();
     let sources = FilesSources { copies: &copies, backup: &claims, restored_from, states: &[] };
@@ -61,8 +61,8 @@ pub(crate) async fn fill(
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
-    // Copy only the owner records of the clusters in `taken`. If a diverged cluster's record were copied, a
-    // rerun would mistake that cluster for an ancestor of this one.
+    // Copy only the owner records of the clusters whose saves were chosen (`taken`). If another cluster's
+    // record were in the built-in store, a rerun would mistake that cluster for an ancestor of this one.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
     let (filled, failures) = each_key("copying", &keys, |key| copy_key(key, &from, built_in)).await;
@@ -101,7 +101,7 @@ fn mixed_text(filled: &[(&SourceKey, FilledKey)]) -> Option<String> {
     (!keys.is_empty()).then(|| format!("{heading}\n{}", table(rows)))
 }
 
-/// A backup to copy from. Only saves of the clusters whose ownership claims are in `taken` are copied.
+/// A backup to copy from. Only saves made by the store owners in `taken` (cluster id, epoch) are copied.
 struct BackupBranch<'a> {
     store: &'a Store,
     index: &'a Backup,

@@ -22,8 +22,8 @@ pub(super) async fn states(
     Ok(files.iter().filter_map(|file| Some(check(file.path()).ok()?.known_state())).collect())
 }
 
-/// Returns the ownership claims of the clusters whose saves to copy. If a diverged cluster also wrote to the
-/// backup, asks the operator which side to take; with `yes`, takes the side that this cluster descends from.
+/// Returns the store owners (cluster id, epoch) whose saves to copy: this cluster's ancestors. If a diverged
+/// cluster also wrote to the backup, the operator may pick all owners instead, unless `yes` skips the prompt.
 pub(super) fn choose<'a>(
     sources: FilesSources<'a>,
     records: &[FilesInfo],

@@ -39,7 +39,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
     Ok(())
 }
 
-/// Warns of template versions whose code is lost. Keeps their checkpoints, which the versions refer to.
+/// Warns of template versions whose code is lost. Removes no checkpoint, since the versions refer to them.
 async fn report_lost_code(
     client: &Client,
     record: &FilesInfo,

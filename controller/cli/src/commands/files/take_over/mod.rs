@@ -75,7 +75,7 @@ pub(super) async fn run(
     if accept_loss && taken.url == CLUSTER_STORE {
         out.note(possible_loss(backup.as_ref()).trim_start());
     }
-    // The take-over has succeeded, so a failed listing must not fail the command.
+    // The cluster now owns the store, so failing to list the other stores must not fail the command.
     let stores = client.files_stores().await.unwrap_or_default();
     for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
         out.note(&take_over_hint(other));
@@ -97,12 +97,12 @@ fn possible_loss(backup: Option<&Store>) -> String {
     )
 }
 
-/// Returns true if only the built-in store is in use. Returns false if the stores cannot be listed, which
-/// leaves the choice of store to the controller.
+/// Returns true if only the built-in store is in use. Returns false if the stores cannot be listed, so that
+/// `files take-over` then names no store in its request, and the controller picks one.
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
-        // Check the controllers' disks for files: the restored snapshot may predate the first save.
+        // A cluster restored from before its first save lists no store, so look for files on the controllers.
         return client.files_status().await.is_ok_and(|it| it.controllers.iter().any(|copy| copy.bytes > 0));
     }
     let is_built_in = |store: &FilesStoreInfo| store.url == CLUSTER_STORE;
@@ -110,15 +110,15 @@ pub(crate) async fn has_only_built_in(client: &Client) -> bool {
         && stores.iter().all(|it| is_built_in(it) || (it.keys == 0 && it.drones == 0))
 }
 
-/// Returns a note on how to take over `store`, which this run has not taken over.
+/// Returns a note that this cluster does not own `store`, with the command that makes it the owner.
 pub(crate) fn take_over_hint(store: &FilesStoreInfo) -> String {
     let url = clean(&store.url);
     let when = if store.drones == 0 && url != CLUSTER_STORE { " once a drone offers it" } else { "" };
     format!("{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}")
 }
 
-/// Refuses `--from` if the cluster already owns the built-in store. Copying the backup into that store could
-/// record another cluster as its owner, and the copied saves would be ignored.
+/// Refuses `--from` if this cluster already owns the built-in store. The backup's owner records are copied
+/// too, and could make another cluster the owner. This cluster would also ignore the copied saves.
 async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError> {
     if client.files_stores().await?.iter().any(|store| store.url == CLUSTER_STORE && store.epoch.is_some()) {
         return Err(failed!(
