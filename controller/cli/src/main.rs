@@ -50,7 +50,8 @@ use std::process::ExitCode;
 const ALL_UNREACHABLE_MS: u64 = 3_000;
 
 fn main() -> ExitCode {
-    // Check for guard mode first, so that the guard of `holdfast run` stays small and single-threaded.
+    // `holdfast run` supervises its command with a second process of this program, the guard. Check for that
+    // mode first, so that the guard stays small and single-threaded.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == GUARD_ARGUMENT) {
         return holdfast_guard::main(Streams::Passed);
     }

@@ -1,7 +1,7 @@
-//! Supports arguments with two spellings. clap can parse only one, so the command line decides which.
+//! Accepts both `KEY` and `--key KEY`, and `--wait` with or without a value. clap can parse only one form of
+//! each, so this module inspects the typed arguments and adapts the command's definition before parsing.
 //!
-//! A command declares its key once, as a positional `KEY` or as `--key`, and this module adds the other
-//! spelling. Only a declared flag can also be set by an environment variable or the settings file.
+//! A command declares one form of its key. Only if that is `--key` can the environment or a file set the key.
 
 use crate::common::ANY_MS;
 use clap::builder::{Resettable, StyledStr};
@@ -11,7 +11,8 @@ use holdfast_settings::duration_ms;
 /// Adapts `command` to the spellings used in `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
-    // If the environment supplies the key, the word after `--wait` is always its value, never the key.
+    // `--wait WORD` can mean `--wait=WORD`, or a bare `--wait` followed by the key. If the environment
+    // already supplies a key, WORD is always the value of `--wait`.
     let has_default_key =
         command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };
@@ -60,7 +61,7 @@ fn with_positional_key(command: Command) -> Command {
     if !has_flag {
         return command;
     }
-    // Add a `--key` flag only so that the help lists it. It matches nothing, since it was not typed.
+    // Add a dummy `--key` flag so that the help lists it. This runs only if the arguments have no `--key`.
     command.arg(
         Arg::new("key_flag")
             .long("key")

@@ -50,7 +50,7 @@ pub(crate) struct RoundsOfClass {
 pub(crate) struct RunningRound {
     /// The channel to the renewal task. It is weak, so that the task ends when its last lease is dropped.
     pub(crate) changes: mpsc::WeakUnboundedSender<RoundChange>,
-    /// The size budget of the request that renews this task's locks together: one permit per unused byte.
+    /// The bytes left for more locks in the one request that renews this round's locks: one permit per byte.
     pub(crate) room: Arc<Semaphore>,
 }
 

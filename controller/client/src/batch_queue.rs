@@ -58,7 +58,7 @@ pub(crate) struct BatchQueue<R> {
     /// The tokio runtime that made the calls and sends their batches. Other runtimes may be idle or gone.
     runtime: runtime::Id,
     state: Mutex<QueueState<R>>,
-    /// The body of the last acquisition that had to wait for its key. Identical calls skip batching.
+    /// The body of the last batched lock request that had to wait for its key. Identical ones are sent alone.
     pub(crate) contended: Mutex<Option<Bytes>>,
 }
 
@@ -71,8 +71,8 @@ struct QueueState<R> {
 }
 
 impl<R> BatchQueue<R> {
-    /// Returns each sender task's share of the calls, since several batches in flight let the client and the
-    /// controller work in parallel. Each call holds an `Arc` of the queue, so `strong_count` counts calls.
+    /// Returns a batch size that splits the calls among the sender tasks, so that client and controller can
+    /// work in parallel. Each call holds an `Arc` of the queue, so `strong_count` counts the calls.
     fn calls_per_sender(self: &Arc<Self>) -> usize {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }

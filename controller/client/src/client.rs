@@ -37,8 +37,8 @@ const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
 ///
-/// A client stays with the cluster that responds first. It moves only to a restore of that cluster. Once any other
-/// cluster has replaced it at all of the client's URLs, calls fail with the status 421.
+/// A client uses only the cluster that responds first, or a cluster restored from a backup of that one. If
+/// any other cluster takes its place at all of the client's URLs, calls fail with the status 421.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// Returns a clone that keeps talking to `cluster`, even if this client switches to a restored cluster.
+    /// Returns a clone bound to `cluster`, even if this client moves to a cluster restored from a backup.
     pub(crate) fn pinned_to(&self, cluster: ClusterRef) -> Self {
         Self { destination: Destination::Pinned(cluster), ..self.clone() }
     }
@@ -99,8 +99,9 @@ impl Client {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// Returns a clone in which `end_process` decides whether [`Self::hold`] exits the process if work
-    /// outlasts the lock's hard deadline. Pass false only if the work's storage checks fencing tokens.
+    /// Returns a clone in which [`Self::hold`] exits the process only if `end_process` is true, the default.
+    /// The exit stops work that still runs at the lock's hard deadline, after which another holder may get
+    /// the lock. Pass false only if the work writes to storage that rejects stale fencing tokens.
     pub fn with_end_process(&self, end_process: bool) -> Self {
         Self { ends_process: end_process, ..self.clone() }
     }
@@ -134,8 +135,8 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // Keep waiting if only this request's wait ran out: a long wait is split over several
-                // requests. Such a refusal arrives late, whereas a final one arrives at once.
+                // A long `wait` is split over several requests, so retry if only this one's part ran out.
+                // That refusal comes after the controller has waited, whereas a final one comes at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -234,8 +235,8 @@ impl Client {
         self.fetch(["ctrl", "key", "holders"], key_query(name, namespace)).await
     }
 
-    /// Refuses further renewals of a key, so that its backend terminates when the lease ends. Also suspends
-    /// starts of the key by the leader and by key URLs.
+    /// Refuses further renewals of a key, so that its backend terminates when the lease ends. Neither the
+    /// cluster itself nor a request to the key's URL then starts a new backend, but an explicit connect does.
     pub async fn prevent_renewal(&self, name: &str, namespace: &str) -> Result<(), ClientError> {
         self.set_renewal("prevent-renewal", name, namespace).await
     }
@@ -335,7 +336,7 @@ impl Client {
         self.run(&self.get(["ctrl", "cluster", "clock"])).await?.json()
     }
 
-    /// Parses a `ClusterInfo`, and lets the listed members' URLs use the responding controller's token.
+    /// Parses a `ClusterInfo`. The client may then send its token for `reply.url` to the members listed.
     fn members_of(&self, reply: &Reply) -> Result<ClusterInfo, ClientError> {
         let info: ClusterInfo = reply.json()?;
         self.transport.follow_members(&reply.url, &info);
@@ -415,8 +416,7 @@ impl Client {
         self.raise_format_level_with(level, false).await
     }
 
-    /// Like [`Self::raise_format_level`]. With `force` it proceeds even if the new level's access rules may
-    /// stop applications from working.
+    /// Like [`Self::raise_format_level`]. `force` proceeds even if new access rules may break applications.
     pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
         let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));
@@ -536,7 +536,8 @@ impl Client {
         })
     }
 
-    /// Sends a request once all earlier key watches have started. Renewals and streams bypass this wait.
+    /// Sends a request once all key watches created earlier have started, so that they see the changes that
+    /// it makes. Lock renewals and streams do not use this method, and so do not wait.
     pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
         self.after_starting_watches().await;
         self.transport.run(call, &self.options).await

@@ -19,8 +19,7 @@ pub(crate) fn every(pause: Duration, timeout: Duration) -> impl Backoff {
     std::iter::repeat(pause).take_while(move |_| began.elapsed() < timeout)
 }
 
-/// Repeats `check` while it returns `CliError::Failed`, and returns the last such error after `timeout`. Any
-/// other error, such as that of a request, ends the wait at once.
+/// Retries `check` for up to `timeout`, and then returns its last error. Only `CliError::Failed` is retried.
 pub(crate) async fn wait_until<T>(
     pause: Duration,
     timeout: Duration,
@@ -64,7 +63,6 @@ pub(crate) async fn find_leader(client: &Client) -> Result<(u64, String), CliErr
     leader.ok_or_else(|| failed!("no leader is known; try again in a few seconds"))
 }
 
-/// Maps `NotFound` to `None`.
 pub(crate) fn if_found<T>(response: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match response {
         Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok(None),

@@ -2,7 +2,7 @@ use super::format::{count, time};
 use holdfast_api::files::Save;
 use indicatif::HumanBytes;
 
-/// Formats a save's time. Time 0 marks the empty save of a key that failed over before it had ever saved.
+/// Formats a save's time. Time 0 means an empty save, made if a key loses its drone before its first save.
 pub(crate) fn as_of(save: &Save) -> String {
     if save.as_of_ms == 0 { "before its first start".to_owned() } else { time(save.as_of_ms) }
 }

@@ -15,7 +15,7 @@ pub(crate) fn refuse_copy(target: &Store) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Separates damage, which the inner error describes, from a failure to use the store at all.
+/// Returns `Ok(Err(why))` if a stored object is missing or corrupt, and `Err` for any other failure.
 pub(crate) fn or_damage<T>(result: Result<T, FilesError>) -> Result<Result<T, String>, FilesError> {
     match result {
         Err(FilesError::Damaged(why)) => Ok(Err(why)),

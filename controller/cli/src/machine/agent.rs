@@ -138,7 +138,7 @@ impl Agent<'_> {
 struct Reporter {
     /// The error from the last attempt to apply newer settings or to reload the drone.
     update_failure: Option<String>,
-    /// Whether the last check found problems. They are reported only if found twice, to ignore restarts.
+    /// Whether the last check found problems. A first bad check is not reported: a program may be restarting.
     had_problems: bool,
     /// The applied settings version, and the time since which all files have matched it.
     complete_since: Option<(SettingsVersion, Instant)>,

@@ -73,7 +73,6 @@ pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
     ))
 }
 
-/// Derives a machine name from the first label of the host name.
 pub(crate) fn default_name() -> Result<String, CliError> {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let name = host.split('.').next().unwrap_or_default().replace('_', "-");
@@ -84,7 +83,7 @@ pub(crate) fn default_name() -> Result<String, CliError> {
 
 /// Returns the source address of the default route, or else this machine's only address.
 pub(crate) fn default_address() -> Result<IpAddr, CliError> {
-    // Connecting a UDP socket only chooses a route. These addresses are reserved for documentation.
+    // A UDP connect sends nothing and only picks a route, so `far` is an address reserved for documentation.
     let routed = |own: IpAddr, far: IpAddr| {
         let socket = UdpSocket::bind((own, 0)).ok()?;
         socket.connect((far, 9)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())

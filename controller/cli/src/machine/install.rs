@@ -173,7 +173,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // Word the advice conditionally: a joining machine may have no token to look up public certificates.
+    // The text says "if" because a joining machine may lack a token to ask whether the cluster uses ACME.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,
@@ -200,7 +200,6 @@ fn backups_text(plan: &Plan<'_>, has_files: bool) -> String {
     format!("hourly in {}{lacking}; keep a copy of that elsewhere", backups.display())
 }
 
-/// Describes how many failures a cluster with this many controllers tolerates.
 pub(crate) fn tolerance(controllers: usize) -> String {
     let all = count(controllers as u64, "controller");
     match controllers.saturating_sub(1) / 2 {

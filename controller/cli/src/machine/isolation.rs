@@ -32,7 +32,8 @@ pub(crate) async fn problem() -> Option<String> {
     Some(format!("this machine's drone cannot isolate backends: {why}"))
 }
 
-/// Refuses an upgrade while the drone relies on the defaults of 0.7 for isolation or the backends' user.
+/// Refuses an upgrade unless the drone's settings say whether backends are isolated, and as which user they
+/// run. The defaults of version 0.7 (no isolation, root) differ from the current ones.
 pub(crate) async fn require_choices(layout: &Layout) -> Result<(), CliError> {
     let _lock = layout.lock_with_retry().await?;
     let Some(text) = layout.read(DRONE_ENV)? else { return Ok(()) };
@@ -41,7 +42,7 @@ pub(crate) async fn require_choices(layout: &Layout) -> Result<(), CliError> {
 }
 
 /// Returns the drone's settings `text`, failing unless it sets isolation (on or off) and a backend user.
-/// `is_turned_off` means that version 0.7 turned isolation off by removing its variable, which is put back.
+/// Version 0.7 turned isolation off by removing its variable. If `is_turned_off`, this adds it back as false.
 fn with_choices(text: String, is_turned_off: bool) -> Result<String, CliError> {
     let set = variables(&text);
     let lacks = |name: &str| set.get(name).is_none_or(String::is_empty);

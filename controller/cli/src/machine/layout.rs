@@ -38,7 +38,7 @@ pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
 pub(crate) const APPLIED: &str = "applied.json";
 /// Marker file that exists while the running drone uses outdated settings.
 pub(crate) const STALE_DRONE: &str = "stale-drone";
-/// File that records the cluster's highest `--max-ttl`. A restored cluster grants no key for that long.
+/// File with the cluster's highest `--max-ttl`: how long no key is granted after a restore from a backup.
 pub(crate) const MAX_TTL: &str = "max-ttl";
 /// Journal file that exists while this machine leads an unfinished restore.
 pub(crate) const RESTORE_JOURNAL: &str = "restore.json";
@@ -242,8 +242,8 @@ pub(crate) fn own_entries(dir: &Path) -> io::Result<Vec<OsString>> {
     Ok(names)
 }
 
-/// Moves the existing entries among `names` into a new sibling directory, and returns its path. A mount point
-/// cannot be moved, so its content goes into a directory inside it, with a symlink to that.
+/// Moves each existing `parent/NAME` into a new directory `parent/left-TIME`, and returns that path. A mount
+/// point cannot move, so its content goes to `parent/NAME/left-TIME`, and the new directory gets a symlink.
 pub(crate) fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
     let folder = format!("{LEFT_PREFIX}{}", WallTime::now().wall_ms());
     let aside = parent.join(&folder);

@@ -43,8 +43,9 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
             writes.push((name, updated));
         }
     }
-    // Write the `CONTROLLERS` list last. The machine reports to the URLs in it, and `leave` takes a report to
-    // a new controller as proof that all of this machine's settings name that controller.
+    // Write the `CONTROLLERS` list last, because this machine sends its status reports to the URLs in it.
+    // Before `leave` removes a controller, it waits until each machine reports to another one, and takes that
+    // as proof that all of the machine's settings files name the other controller.
     let updated = update.apply_to_list(&listed);
     if updated != listed {
         writes.push((CONTROLLERS, lines(&updated)));

@@ -17,9 +17,8 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 const SYSTEMD_MARK: &str = "/run/systemd/system";
-/// Systemd drop-in that gives the proxy its own user. The unit file keeps the user of manual installations.
+/// Systemd drop-in that gives the proxy its own user. Manual installations lack it, and run as `holdfast`.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
-/// Drop-in that lets the hourly backup write to a `file://` store.
 const BACKUP_DROP_IN: &str = "/etc/systemd/system/holdfast-backup.service.d/holdfast-machine.conf";
 const LOG_LINES: usize = 5;
 

@@ -30,7 +30,7 @@ pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY
 pub(crate) enum Entry {
     /// The controller forms a new cluster, for which it accepts the bootstrap token.
     FormsCluster,
-    /// The controller asks the members to add it, with `--join`, because an operator starts it only later.
+    /// The controller asks to be added (`--join`). Used without systemd, where an operator starts it later.
     Asks,
     /// The controller is already a member, or the running `holdfast` command adds it to the cluster.
     Added,
@@ -80,7 +80,7 @@ impl Plan<'_> {
         self.urls("CONTROLLER") + &lines([("CA", self.path(CA)), ("TOKEN", program_token(self.seed, token))])
     }
 
-    /// Generates `cli.toml` with this machine's most privileged access token. All can read the status.
+    /// Generates `cli.toml` with the machine's most privileged token. Any of its tokens can read the status.
     fn cli(&self) -> String {
         let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
         let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();

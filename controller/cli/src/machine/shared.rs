@@ -19,9 +19,9 @@ use std::os::unix::fs::MetadataExt;
 /// The file in the drone's data directory that the drone rewrites at each start.
 const DRONE_START_NOTE: &str = "settings";
 
-/// Content of [`STALE_DRONE`] meaning that the drone's settings count as outdated until [`reload_drone`]
-/// runs, even if the drone starts again. A start proves nothing: during a boot, a drone may read its settings
-/// before they change and record its start afterwards.
+/// Content of [`STALE_DRONE`] meaning that the drone needs [`reload_drone`] even if it records a new start.
+/// A newer start time does not prove that the drone has the new settings: during a boot, it may read the old
+/// settings just before they change, and record its start afterwards.
 const EVERY_START: &str = "every start\n";
 
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
@@ -56,7 +56,7 @@ impl Applied {
     }
 }
 
-/// Writes the CAs and shared settings atomically, by way of a pending file that readers prefer.
+/// Replaces the CA and settings files atomically: readers use a write-ahead copy until all are written.
 pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
     let pending = format!("{AUTHORITY}/{PENDING_FILE}");
     layout.update(&pending, &serde_json::json!(authority).to_string())?;
@@ -82,8 +82,8 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             write_drone_settings(layout, &updated)?;
         }
     }
-    // If this version was already applied, we fetched it again only because the program was upgraded. The
-    // older program applied everything except `isolation`, which is handled above.
+    // Settings that were already applied are fetched again only after Holdfast is upgraded. The older release
+    // applied every field except `isolation`, which is handled above, so only `Applied` needs updating.
     if is_same_version {
         return Applied::write(layout, &settings);
     }
@@ -94,7 +94,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(pending) = AuthorityDir::pending(&layout.path(AUTHORITY)) {
         write_authority(layout, &pending)?;
     }
-    // Do not overwrite the authority directory if it already has this version or a later, locally made one.
+    // Keep the local CAs and shared settings if they have this version, or a later one made on this machine.
     let own = AuthorityDir::read(&layout.path(AUTHORITY)).map(|own| own.settings.version);
     if let Some(cas) = cas
         && !own.is_ok_and(|own| own >= settings.version)
@@ -104,8 +104,8 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(text) = with_moved_store(layout, &settings)? {
         write_drone_settings(layout, &text)?;
     }
-    // Rewrite credentials that were rotated in or after the last applied settings version, `before`. Include
-    // that version, because two concurrent changes can have the same version number.
+    // Rewrite a store's credentials if they changed in or after `before`, the settings version last applied.
+    // Include `before`, because a concurrent change that was not applied here can have the same number.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     let store_ca = (STORE_CA, settings.store_ca.as_deref());
     if is_new(settings.store_rotated_in)
@@ -124,7 +124,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
 }
 
 fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
-    // Mark the drone stale before writing its settings, or a rerun after a crash would see nothing to reload.
+    // Write the "needs a reload" marker first, so that a crash between the writes cannot lose the reload.
     if let Some(start) = drone_start(layout) {
         layout.write(STALE_DRONE, if has_systemd(layout) { EVERY_START } else { &start })?;
     }

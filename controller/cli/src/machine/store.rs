@@ -18,7 +18,7 @@ const ALLOW_HTTP: &str = "AWS_ALLOW_HTTP";
 const STORE_DEADLINE: Duration = Duration::from_secs(20);
 /// Size limit of a CA file. It allows a system's whole bundle, and two such files fit in `cluster.json`.
 const CA_BYTES_MAX: u64 = 400 * 1024;
-/// The name of the key that a store test lists, and of the object that it writes.
+/// A test of a store lists the saves of a key with this name, and may write an object with this name.
 const TRIAL_NAME: &str = "holdfast-init";
 
 /// The `AWS_*` variables and CA certificates needed to reach a store.

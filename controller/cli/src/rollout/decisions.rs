@@ -70,7 +70,6 @@ fn ended_itself(backend: &BackendInfo) -> bool {
         && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
 }
 
-/// Returns true if a version is broken, given how many keys newly `failed` with it and how many work.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
 }
@@ -81,7 +80,7 @@ pub(crate) fn should_roll_back(working: usize) -> bool {
     working <= WORKING_KEYS_MAX
 }
 
-/// Returns the versions whose failures are not held against a key: all unreleased ones, and `also`.
+/// Returns `also` and each version not in state `Released`. Their failures do not mark a key as failing.
 pub(crate) fn suspect_versions(history: &TemplateHistory, also: Option<u64>) -> Vec<u64> {
     let unreleased = history.versions.iter().filter(|stored| stored.state != TemplateVersionState::Released);
     unreleased.map(|stored| stored.version).chain(also).collect()

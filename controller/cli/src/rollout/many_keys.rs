@@ -57,7 +57,7 @@ impl Setback {
         Self { text, backend: Some(ended.clone()), is_broken: true }
     }
 
-    /// Returns a rollout-stopping failure if too many `pinned` keys fell back after failing the new version.
+    /// Returns a reason to stop the rollout if too many keys failed and were `pinned` to their old version.
     fn of_pinned(pinned: &[PinnedKey], working: usize) -> Option<Self> {
         let failed = Vec::from_iter(pinned.iter().filter(|it| it.backend.is_some()).map(|it| named(&it.key)));
         let text = format!("fails on {}", first_few(&failed));
@@ -67,9 +67,10 @@ impl Setback {
 }
 
 impl Restarter<'_> {
-    /// Restarts `keys`, stopping at the first healthy key that fails without being pinned to its old version.
-    /// `working` counts the keys that already run the new version. Each new backend is watched for
-    /// `watch_ms`: before the next restart while no key works yet, and after that as `watching` says.
+    /// Restarts `keys` one at a time. Stops at the first healthy key that fails, unless the cluster moves
+    /// that key back to its old version. `working` counts the keys that already run the new version. Each new
+    /// backend is watched for failure for `watch_ms`. While no key works yet, the next restart waits for that
+    /// time to end. Afterwards, `watching` decides whether it waits.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,
@@ -147,7 +148,7 @@ impl Restarter<'_> {
         }
     }
 
-    /// Returns the watched keys whose new backends have failed, and keeps only undecided ones in `watched`.
+    /// Removes and returns the `watched` keys whose new backend failed. Drops keys that lasted `watch_ms`.
     async fn take_failed(
         &self,
         watched: &mut Vec<Watched>,

@@ -58,7 +58,6 @@ pub(crate) enum Restarted {
     TimedOut(String),
 }
 
-/// The reason why a connect did not start a backend.
 pub(crate) struct NotStarted {
     pub(crate) why: String,
     lacks_drone: bool,
@@ -69,7 +68,7 @@ pub(crate) struct Restarter<'a> {
     pub(crate) name: &'a str,
     pub(crate) out: &'a Out,
     timeout_ms: u64,
-    /// Whether each start attempt has its own timeout. If so, that timeout replaces `NO_DRONE_MAX`.
+    /// If true, each start attempt has its own timeout, and the wait for a drone has no separate limit.
     pub(crate) times_each_start: bool,
 }
 
@@ -108,16 +107,16 @@ impl<'a> Restarter<'a> {
         Ok(keys)
     }
 
-    /// Lists the template's keys (or just `only`), except those suspended or kept with another template.
+    /// Lists the template's keys, or just `only`. Omits a key if an operator has suspended its starts, or if
+    /// the cluster is set to keep it running with another template.
     pub(crate) async fn survey(
         &self,
         only: Option<&KeyConfig>,
         suspect: &[u64],
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        // Fetch the kept and suspended keys, so that we can skip those that are suspended or kept running
-        // with another template. Do not filter by template, which would hide exactly those keys.
+        // List the kept-running and suspended keys of all templates: a filter would hide the keys to omit.
         let ruled = match self.client.list_kept_keys(None, None).try_collect::<Vec<_>>().await {
-            // A tenant's token may restart its keys but may not list kept keys.
+            // A tenant's token may restart its keys, but may not read this list. Then no key is omitted.
             Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
             ruled => ruled?,
         };
@@ -126,7 +125,8 @@ impl<'a> Restarter<'a> {
         let mut backends = self.backends(only).await?;
         backends.retain(|backend| ruled.get(&key_id(&backend.key)).is_none_or(may_start));
         let now = cluster_now(&self.client).await?;
-        // A key started by its alarm does not count as kept running: it may be a job that exits normally.
+        // For a key that the cluster keeps running, even exit code 0 is a failure. Exclude a key that is only
+        // started at a scheduled time (its alarm), since it may be a job that exits normally.
         let is_kept = |key: &KeyConfig| ruled.get(&key_id(key)).is_some_and(|kept| !kept.by_alarm);
         Ok(keys_of(backends, is_kept, suspect, now).into_values().collect())
     }
@@ -226,8 +226,8 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    // A connect also gets "no drone" while the key awaits its final save. That wait must not
-                    // count towards `NO_DRONE_MAX`.
+                    // A connect is also refused with "no drone" while the old backend's files are still
+                    // unsaved. Do not count that time towards `NO_DRONE_MAX`.
                     let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
                     if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();

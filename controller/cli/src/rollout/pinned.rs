@@ -69,7 +69,7 @@ impl Restarter<'_> {
         Some(format!("The files of {} belong to version {last}. {}", named(key), last_saves(&earlier)))
     }
 
-    /// Tries the template's current version on each pinned key in turn. Returns a line per failed key.
+    /// Tries the current version on each of `keys`, which were left on another. Returns a line per failure.
     pub(crate) async fn unpin_all(
         &self,
         history: &TemplateHistory,
