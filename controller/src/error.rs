@@ -15,10 +15,9 @@ use holdfast_state::entry::{CommandError, Outcome, Refusal, UnexpectedOutcome};
 use holdfast_tables::StateError;
 use serde_json::{Value, json};
 
-/// Default `Retry-After` for retryable errors, in seconds.
 const RETRY_AFTER_S: u64 = 1;
 
-/// `Retry-After` of an acquisition that waits for an operator's decision, in seconds.
+/// `Retry-After`, in seconds, when replicas' checksums differ or another cluster has replaced this one.
 const OPERATOR_RETRY_AFTER_S: u64 = 10;
 
 /// Longest error message in a response. Library errors can quote input of any length.
@@ -85,7 +84,6 @@ impl Failure {
         Self::not_found(format!("there is no backend {:?}", shortened(id)))
     }
 
-    /// Returns an `InvalidRequest` error with an HTTP status other than 400.
     pub fn invalid_with(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status: Some(status), ..Self::bad_request(message) }
     }
@@ -223,7 +221,8 @@ impl From<Refusal> for Failure {
             | Refusal::FormatLevel(_)
             | Refusal::LevelTooLow
             | Refusal::DroneRestarted(_) => ApiErrorKind::ChangeUnsafe,
-            // Nothing was done. A retry helps only after an operator acts, or a restore's quarantine ends.
+            // Nothing was done. A retry helps only after an operator acts or, in a cluster restored from a
+            // backup, after the wait for the old cluster's backends to terminate.
             Refusal::ChecksumsDiffer { .. } | Refusal::Superseded { .. } | Refusal::Restored { .. } => {
                 ApiErrorKind::NoLeader
             }

@@ -14,7 +14,7 @@ const KEEP_FOR: Duration = Duration::from_secs(5 * 60);
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// A request that its client abandons counts as a failure only after this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-/// Maximum length of a failed request's recorded target. The longest is a route lookup: verb, host and token.
+/// Maximum length of the text that names what a request failed to reach. The longest is `VERB/HOST/TOKEN`.
 const TARGET_BYTES_MAX: usize = TOKEN_BYTES_MAX + 300;
 
 struct Streak {
@@ -34,8 +34,8 @@ fn name_of(target: &str) -> &str {
     Question::parse(target).map_or(target, |question| question.host)
 }
 
-/// Returns whether the proxy's `own` error is the cluster's fault: a 5xx that is not deliberate, and that
-/// only a request with a valid token can get.
+/// Returns true if `own`, an error that the proxy itself raised, is the cluster's fault. That is any 5xx,
+/// except deliberate refusals and errors that a request without a valid token can also get.
 fn is_failure(own: ProxyError) -> bool {
     own.status() >= StatusCode::INTERNAL_SERVER_ERROR
         && !matches!(

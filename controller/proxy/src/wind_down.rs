@@ -1,8 +1,8 @@
-//! Tracks the requests that a proxy drains before it exits.
+//! Tracks the requests that a proxy lets finish (drains) before it exits.
 //!
-//! During the drain, each response tells its client to reconnect. In a restart the proxy keeps accepting
-//! until the `earlier` requests, from before the drain, have finished. Then it stops accepting, and new
-//! connections wait in the kernel's backlog until the `later` requests have finished.
+//! During the drain, each response tells its client to reconnect. In a restart, the proxy keeps accepting
+//! connections until the requests from before the drain (`earlier`) have finished. New connections then wait
+//! in the kernel's backlog while the requests that arrived during the drain (`later`) finish.
 
 use hyper::{Method, Request, header};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ pub(crate) struct WindDown {
     pub(crate) later: TaskTracker,
 }
 
-/// Tracks a new connection until its first request arrives.
+/// Counts a new connection as an unfinished request until its first request arrives, so a restart waits.
 pub(crate) type Opening = Mutex<Option<TaskTrackerToken>>;
 
 impl WindDown {
@@ -39,7 +39,7 @@ impl WindDown {
         Mutex::new(Some(self.token()))
     }
 
-    /// Tracks `request`, so that a restart waits for it. An `EventSource` is exempt, since it never ends.
+    /// Tracks `request`, so that a proxy restart waits for it. Skips event streams, since they never end.
     pub(crate) fn track_request<B>(
         &self,
         request: &Request<B>,

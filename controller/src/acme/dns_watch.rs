@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 /// Time between two checks of all names, unless the proxies' addresses change.
 const ALL_INTERVAL: Duration = Duration::from_secs(600);
-/// Time between two checks of the names that have a DNS problem.
 const PROBLEMS_INTERVAL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before a second check, which must confirm a problem before it is recorded.
@@ -27,7 +26,6 @@ struct DnsWatch {
     proxies: BTreeSet<IpAddr>,
     checked_all_at: Option<Instant>,
     checked_problems_at: Option<Instant>,
-    /// Whether the last pass found a DNS problem.
     has_problems: bool,
 }
 

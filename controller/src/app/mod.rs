@@ -87,10 +87,9 @@ pub struct AppState {
     pub proposals: Proposals,
     /// The built-in store for files.
     pub copies: Arc<BuiltInStore>,
-    /// This controller's latest task to claim the built-in store for the cluster, which requests poll.
+    /// The latest task that makes this cluster the owner of the built-in file store, as after a restore.
     pub take_over: Mutex<Option<TakeOverTask<()>>>,
     pub take_over_plan: Mutex<Option<TakeOverTask<holdfast_api::files_copies::TakeOverPlan>>>,
-    /// Cache of the drones that can accept a backend.
     pub drones: Arc<DroneCache>,
     pub sessions: LiveSessions,
     pub clocks: DroneClocks,
@@ -106,7 +105,6 @@ pub struct AppState {
     pub failed_visits: SharedFailedVisits,
     pub machine_reports: MachineReports,
     pub names: watch::Receiver<ClusterNames>,
-    /// HTTP client for requests to other controllers.
     pub http: reqwest::Client,
     /// Cancelled when this controller stops: streams, waiting requests and sessions end.
     pub stopping: CancellationToken,
@@ -117,9 +115,7 @@ pub struct AppState {
     pub status_streams: ClientLimit,
     pub key_watches: ClientLimit,
     pub renewal_watches: ClientLimit,
-    /// Limit on log readers per client and drone.
     pub log_readers: ClientLimit,
-    /// Per-client limit on requests for the history of a key's files or holders.
     pub history_readers: ClientLimit,
     /// Queues of the programs that wait for locks.
     pub turns: Turns,
@@ -129,7 +125,8 @@ pub struct AppState {
     cluster: OnceLock<ClusterRecord>,
 }
 
-/// A background task of a store take-over. It outlives the requests that poll it.
+/// A background task that makes this cluster the owner of the built-in file store, or prepares for that. It
+/// outlives the requests that wait for it.
 #[derive(Clone)]
 pub struct TakeOverTask<T> {
     pub handle: tokio::task::AbortHandle,
@@ -145,7 +142,6 @@ impl Deref for App {
     }
 }
 
-/// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// The read sees everything that was acknowledged before.
@@ -180,7 +176,7 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     }
 }
 
-/// Restarts the timeout for machines' status reports after each outage, as they need a leader to report.
+/// Restarts the timer for overdue machine reports after each outage. Machines cannot report without a leader.
 async fn expect_reports(store: Store, writes: SeenWrites, reports: MachineReports) {
     let mut is_expecting = false;
     loop {
@@ -202,7 +198,7 @@ pub fn spawn_until(
 }
 
 impl App {
-    /// Starts the background tasks, which run until `stopping`. `connections` is the listener's limit.
+    /// Starts the background tasks, which run until `stopping`. `connections` is the cap on open connections.
     pub fn start(
         store: Store,
         settings: Settings,
@@ -338,7 +334,8 @@ impl App {
         }
     }
 
-    /// Reads linearizably after a write. Errors become `OutcomeUnknown`: `NoLeader` means nothing was done.
+    /// Reads linearizably after a write. Reports any failure as `OutcomeUnknown`, because `NoLeader` would
+    /// wrongly tell the client that the write did not happen.
     pub async fn read_back(&self) -> Result<ReadPoint, Failure> {
         let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
         self.read(Consistency::Linearizable).await.map_err(unknown)
@@ -357,8 +354,7 @@ impl App {
         backend.ok_or_else(|| Failure::unknown_backend(id))
     }
 
-    /// Relays `query` to `member`, and parses its JSON response. Returns `None` if none arrives `within` the
-    /// limit.
+    /// Relays `query` to `member` and parses its JSON response. Returns `None` if `within` elapses first.
     pub async fn ask_member<T: DeserializeOwned>(
         &self,
         member: u64,

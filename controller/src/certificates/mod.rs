@@ -19,7 +19,8 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
         Ok(Self { view, settings: view.tls_settings()?, now_ms: view.leader_wall_ms(cluster_time_ms)? })
     }
 
-    /// Returns the certificate status of `name`, or `None` if retired or covered by an operator's wildcard.
+    /// Returns the certificate status of `name`. Unless an operator supplied a valid certificate for it,
+    /// returns `None` if proxies no longer serve the name or an operator's wildcard certificate covers it.
     pub fn info(&self, name: &str, record: &TlsName) -> Result<Option<CertificateInfo>, StateError> {
         let own = self.describe(name, CertificateSource::Own, record.own);
         if own.state == CertificateState::Valid {
@@ -51,7 +52,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
         Ok(Some(info))
     }
 
-    /// Adds to `own`, an operator's certificate, the status of the ACME order that will replace it.
+    /// Adds to `own`, a certificate that an operator supplied, the status of the ACME order to replace it.
     fn with_successor(
         &self,
         mut own: CertificateInfo,

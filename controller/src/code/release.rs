@@ -65,7 +65,7 @@ fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, DroneRows), St
 
 async fn release(app: &App, code: &UnneededCode, drones: &DroneRows) -> Result<(), Failure> {
     let UnneededCode { template, store, epoch } = code;
-    // Do not propose to release the code if no drone could delete it, since each try costs a log entry.
+    // Skip this code if no drone can delete it from its store, since each proposal costs a log entry.
     let Ok(drones) = StoreDrones::of(app, store, drones.clone()) else { return Ok(()) };
     let (record, index) = propose(app, template, (store.as_str(), *epoch), CodeAction::Release).await?;
     if record.checkpoints.pause.is_some_and(|pause| pause.token == index) {

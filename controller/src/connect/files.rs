@@ -49,7 +49,7 @@ pub(super) async fn of_holder(
     }
     let view = app.store.local().view;
     let mut backend = view.backend(&holder.backend_id)?;
-    // This replica may not have the backend's record yet. Wait for it only if the backend could have files.
+    // This replica may not have the backend's record yet. Catch up only if the backend could have files.
     if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
         let applied = app.store.wait_applied(holder.token.index(), APPLY_DEADLINE).await;
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;

@@ -43,7 +43,7 @@ pub(super) async fn read_unless_free(
 ) -> Result<Option<ReadPoint>, Failure> {
     let local = app.store.local();
     let is_free = plan.spawn.is_some()
-        // Skip the local lookup if the batch's shared read has begun: joining that read is cheaper.
+        // Skip the local lookup if this connect's batch has begun a linearizable read: sharing it is cheaper.
         && !shared.is_some_and(SharedRead::has_begun)
         && !local.view.has_key_row(plan.key.as_name())?
         // If the key is backing off after failed starts, only read, so that retries add no log entries.

@@ -20,7 +20,8 @@ pub(super) async fn restart(app: &App, plan: &Plan, backend_id: String) -> Resul
     Ok(())
 }
 
-/// Resets the backend's idle timer, if due in the local state, before a connect with an `Idempotency-Key`.
+/// Resets the backend's idle timer before a connect with an `Idempotency-Key` is proposed. Does nothing
+/// unless this replica's possibly stale state shows that a reset is due.
 pub(super) async fn restart_before_proposal(
     app: &App,
     plan: &Plan,
@@ -39,7 +40,8 @@ pub(super) async fn restart_before_proposal(
     Ok(())
 }
 
-/// Returns true if this connect must reset the backend's idle timer. False if it will be refused a token.
+/// Returns true if this connect must reset the backend's idle timer. A connect that will be refused, because
+/// it sets options that the backend's static token cannot carry, never resets the timer.
 pub(super) fn is_due(plan: &Plan, backend: &BackendRecord, now_ms: u64) -> bool {
     let Some(limit_seconds) = backend.limits.max_idle_seconds.filter(|limit| *limit > 0) else {
         return false;

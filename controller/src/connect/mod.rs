@@ -69,7 +69,7 @@ const ID_TRIES_MAX: u32 = 3;
 struct Plan {
     key: KeyConfig,
     key_is_generated: bool,
-    /// Whether the caller is confined to one namespace. No other namespace may then share its subdomain.
+    /// Whether the caller is limited to one namespace. If so, no other may use the new backend's subdomain.
     is_confined: bool,
     /// Whether the connect is part of a batch, where it returns [`Failure::would_wait`] instead of waiting.
     is_in_batch: bool,
@@ -83,7 +83,6 @@ struct Plan {
     received_at: Instant,
 }
 
-/// A validated `spawn_config`, with its cluster resolved.
 #[derive(Debug)]
 pub struct PlannedSpawn {
     pub config: SpawnConfig,
@@ -300,7 +299,6 @@ pub struct Requester<'a> {
     pub confined_to: Option<&'a str>,
     /// The digest of the caller's access token.
     pub issuer: Option<&'a str>,
-    /// The batch's shared read, if the connect is part of a batch.
     pub batch: Option<&'a SharedRead>,
 }
 
@@ -432,7 +430,8 @@ impl Connect<'_> {
     }
 }
 
-/// Acquires a key that looked free at `point`, or locally if `None`. Also returns the backend's `files`.
+/// Acquires a key that looked free in the read `point`, or in the local state if `point` is `None`. Also
+/// returns the `files` setting of the key's backend.
 async fn acquire(
     app: &App,
     plan: &Plan,
@@ -469,7 +468,7 @@ async fn acquire(
     Ok((step, files))
 }
 
-/// Returns true if the connect would find a static-token backend and use up a fresh `Idempotency-Key` on it.
+/// Returns true if the key's backend has a static token and the `Idempotency-Key` has no recorded result yet.
 fn would_record_static(plan: &Plan, point: &ReadPoint, idempotency: &Idempotency) -> Result<bool, Failure> {
     let is_static = matches!(decide(plan, point), Ok(Some(ConnectState::Done { holder, .. })) if holder.static_token.is_some());
     Ok(is_static && plan.recorded(point, idempotency)?.is_none())

@@ -19,7 +19,8 @@ const AUTH_BYTES_MAX: usize = 2048;
 #[derive(Debug)]
 pub(super) struct PlannedTemplate {
     pub(super) name: String,
-    /// The template as last read, with `key_domain` set for new key URLs. `apply` rereads the template.
+    /// A copy of the template, whose `key_domain` is replaced by the domain that new key URLs use. The state
+    /// machine reads the template again when it applies the command.
     pub(super) record: TemplateRecord,
 }
 

@@ -36,7 +36,8 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         }))
     }
 
-    /// Returns true if the key's files are available and `is_offered` accepts their store. A cheap precheck.
+    /// Returns true if the key has no files, or they are available and `is_offered` accepts their store's
+    /// URL. This is only a cheap check before placement.
     fn may_start(&self, key: &KeyConfig, is_offered: impl Fn(&str) -> bool) -> Result<bool, StateError> {
         let Some(record) = self.view.files(key)?.filter(|record| !record.is_deleted()) else {
             return Ok(true);
@@ -49,14 +50,15 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             && self.view.owned_files_store(&record.store)?.is_some())
     }
 
-    /// Counts the keys that should be running but are not, and have usable files in an offered store.
+    /// Counts the keys that should be running but are not, and whose files would let them start. `is_offered`
+    /// tells whether a suitable drone uses the store with a given URL.
     pub fn count_awaiting_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
         let free = self.view.due_keys(StartQueue::Kept, self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()
     }
 
-    /// Like [`View::due_keys`], but skips keys that wait for their files. Successive calls rotate through the
-    /// due keys by `cursor`, so keys that cannot be placed do not starve the others.
+    /// Returns up to `limit` keys that are due to start, skipping those whose files are unavailable. Each
+    /// call resumes at `cursor`, so that keys that cannot be placed do not starve the others.
     pub fn next_due(
         &self,
         queue: StartQueue,

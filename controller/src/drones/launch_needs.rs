@@ -11,7 +11,7 @@ use holdfast_state::backends::{DroneRecord, Launch};
 pub struct LaunchNeeds {
     kind: Option<BackendKind>,
     has_mount: bool,
-    /// Whether the launch sets options that Plane's drones would ignore.
+    /// Whether the launch sets options, such as health checks, that the Plane project's drones ignore.
     has_options: bool,
 }
 
@@ -25,7 +25,6 @@ impl LaunchNeeds {
         Self { kind: launch.kind(), has_mount: launch.has_mount(), has_options }
     }
 
-    /// Returns the first need that `drone` does not meet.
     pub fn lack(self, drone: &DroneRecord) -> Option<Shortage> {
         if !drone.offer.may_run(self.kind) {
             return self.kind.map(Shortage::Runtime);

@@ -113,7 +113,6 @@ impl LiveSessions {
     }
 }
 
-/// A session's receiving end of its request queue.
 #[derive(Debug)]
 pub struct LiveSession {
     all: LiveSessions,

@@ -29,7 +29,6 @@ use tokio::time::{Instant, sleep, timeout};
 const RELAY_MARGIN: Duration = Duration::from_millis(500);
 /// Maximum drone sessions that one job is sent to, since the job itself may be what breaks each session.
 const SESSIONS_MAX: usize = 3;
-/// How long a job that has lost its session waits for the drone's next one.
 const NEXT_SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a job waits for a lagging replica to show a drone's new session, if the old one has ended.
 const REPLICA_LAG_TIMEOUT: Duration = Duration::from_millis(300);
@@ -60,7 +59,8 @@ impl DroneJob for FilesJob {
         SessionRequest::Files(self, to)
     }
 
-    /// Always true. Even a job that replaces files is safe to resend: only one save can commit per lock.
+    /// Returns true. Even a job that replaces a key's files is safe to resend, because it runs under a lock
+    /// on the key, and only one save can commit each time that the lock is held.
     fn is_repeatable(&self) -> bool {
         true
     }
@@ -75,7 +75,7 @@ impl DroneJob for ExecQuery {
         SessionRequest::Exec(self, to)
     }
 
-    /// Returns false: a resent start could run a command twice, and clients retry other exec queries.
+    /// Returns false: a command could run twice if its start were resent. Clients retry other exec requests.
     fn is_repeatable(&self) -> bool {
         false
     }
@@ -99,7 +99,7 @@ impl DroneJob for CodeJob {
 /// A job with its destination. Controllers exchange it and its result as JSON or in the [`bulk`] format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RelayedJob<J = FilesJob> {
-    /// Identifies the drone across sessions. Only the sender needs it.
+    /// Identifies the drone across sessions. Not serialized: only the job's first controller needs it.
     #[serde(skip)]
     drone: DroneProcess,
     /// The member that has the drone's session.

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 /// Maximum live backends read for one address. No machine runs that many.
 const LIVE_MAX: usize = 32_768;
-/// Maximum recently terminated backends read, across the whole cluster.
+/// Maximum recently terminated backends that one search for ports reads, counted across the whole cluster.
 const TERMINATED_MAX: usize = 4096;
 
 /// Returns the ports of `ip` that may still be routed to. Scans all drones, so call it on a blocking thread.
@@ -41,7 +41,7 @@ pub fn routed_ports<R: ReadState>(
             is_here != Some(false) && live < LIVE_MAX
         })?;
     }
-    // Read terminated backends after live ones, so that one that terminates in between is not missed.
+    // Read terminated backends only now, so that a backend that ended during the scan above is not missed.
     let mut window_ms = cluster.ceiling_ms();
     let terminated = loop {
         let terminated = view.terminated(now_ms.saturating_sub(window_ms), TERMINATED_MAX)?;
@@ -55,6 +55,7 @@ pub fn routed_ports<R: ReadState>(
             add(&backend);
         }
     }
-    // Report twice the ttl: a route is served until its key expires, and a proxy caches it for another ttl.
+    // Tell the drone not to reuse the ports for twice the longest ttl. A route is served until its key
+    // expires, which can take one ttl, and a proxy then caches the route for another.
     Ok(RoutedPorts { ports: ports.into_iter().collect(), routed_ms: longest_ttl_ms.saturating_mul(2) })
 }

@@ -1,5 +1,5 @@
-//! Chooses drones for a new backend, at random among those with the best [`Rank`]. The choice is only a proposal: `apply`
-//! checks the candidates again at its own cluster time and takes the one with the fewest backends.
+//! Chooses candidate drones for a new backend, at random among those with the best [`Rank`]. The state
+//! machine rechecks them at its own cluster time, and takes the best one with the fewest backends.
 
 mod cache;
 mod spread;
@@ -57,7 +57,7 @@ struct Pool {
     by_label: HashMap<(String, String), Vec<Arc<ListedDrone>>>,
     /// Drones that are full, draining or stopping, or have a wrong clock.
     closed: Vec<DroneRecord>,
-    /// Capacity reserved for kept-running keys that are down, by drone id.
+    /// Capacity reserved, by drone id, for keys that an operator keeps running but that have no backend now.
     reserved: HashMap<DroneId, Reserved>,
 }
 
@@ -77,7 +77,7 @@ pub struct SuitableDrones<'a> {
     own_ttl_ms: Option<u64>,
     need: Option<&'a Need>,
     is_kept: bool,
-    /// A fresh read of the drone that last had the key's files. It overrides that drone's cached list entry.
+    /// The drone that last had the key's files, freshly read from the state to replace its cached entry.
     home: Option<ListedDrone>,
 }
 
@@ -90,7 +90,6 @@ pub struct DronePresence<F> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Fit {
-    /// Raft term in which the drone's last heartbeat was recorded.
     heartbeat_term: u64,
     /// Age of the last heartbeat when the list was read.
     heartbeat_age_ms: u64,
@@ -117,7 +116,8 @@ pub struct WantedStart<'a> {
     pub launch: &'a Launch,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
-    /// Whether the start may wait briefly for a save of the key's files, so as to leave a crowded drone.
+    /// Whether the start may wait briefly for a save of the key's files, which lets the key move off a drone
+    /// that has far too many backends.
     pub may_wait: bool,
 }
 
@@ -241,7 +241,8 @@ impl DroneList {
         Ok(list)
     }
 
-    /// Reserves room for kept-running keys that are down, even in back-off, so that no other key takes it.
+    /// Reserves room on drones for keys that an operator keeps running but that have no backend, so that no
+    /// other key takes the room. This includes keys that are backing off after failed starts.
     fn reserve_for_kept_keys<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
         let is_limited = |drone: &Arc<ListedDrone>| Reserved::is_limited(&drone.record);
         if !self.pools.values().flat_map(|pool| &pool.drones).any(is_limited) {
@@ -259,7 +260,7 @@ impl DroneList {
                 drones.filter(|drone| !template.launch.needs_isolation() || drone.record.isolates_backends());
             let code_store = view.code_store(&template.launch)?;
             let drones = drones.filter(|drone| drone.record.can_fetch_code(code_store.as_deref()));
-            // Reserve no capacity on a drone with a problem, since kept-running keys would not go there.
+            // Reserve nothing on a drone that reports a problem, since placement avoids such drones.
             let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
                 drones.filter(|drone| files.is_none() || drone.record.scheduling().condition.files.is_some());
@@ -323,7 +324,6 @@ impl<'a> SuitableDrones<'a> {
         }
     }
 
-    /// Returns the drone's rank, or the reason why it is unsuitable.
     fn rank(
         &self,
         pool: Option<&Pool>,
@@ -346,7 +346,7 @@ impl<'a> SuitableDrones<'a> {
         }
     }
 
-    /// Returns the drone's sort key: silent or disconnected last, then by rank. `None` if it is unsuitable.
+    /// Returns the drone's sort key, (is silent or disconnected, penalties), or `None` if it is unsuitable.
     fn order(
         &self,
         pool: Option<&Pool>,
@@ -362,8 +362,8 @@ impl<'a> SuitableDrones<'a> {
         Some((presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id), rank))
     }
 
-    /// Picks up to [`CANDIDATES_MAX`] drones of the best available rank. With `term`, requires a
-    /// heartbeat in that term or later, as `apply` does after a long time without a leader.
+    /// Picks up to [`CANDIDATES_MAX`] of the most suitable drones. With `term`, a drone needs a heartbeat
+    /// from that Raft term or later, as the state machine requires after a long time without a leader.
     pub fn pick(&self, cluster: &str, pool: &str, term: Option<u64>, rng: &mut impl RngExt) -> Vec<DroneId> {
         self.pick_present(cluster, pool, term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
     }

@@ -74,7 +74,8 @@ pub fn no_such_name(name: &str) -> Failure {
     Failure::not_found(format!("the key has no save named {name}; `holdfast files show` lists the names"))
 }
 
-/// Returns the newest save made by `at_ms`, by the time in its id: a restored save keeps its old `as_of_ms`.
+/// Returns the newest save made at or before `at_ms`, unless that save is a deletion. Compares the time in
+/// the save's id, because a save made by a restore keeps the `as_of_ms` of the older content.
 fn newest_save_at(history: &[Save], at_ms: u64) -> Option<SaveId> {
     let last = history.iter().find(|save| save.id.sequence <= at_ms);
     last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id)

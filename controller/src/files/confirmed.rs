@@ -57,7 +57,7 @@ fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, S
     })
 }
 
-/// Allows `member` to be promoted or removed although the replicas of saved files are incomplete.
+/// Allows promoting or removing controller `member` although the file replicas lack saves, which may be lost.
 pub async fn accept_loss(app: &App, member: u64) -> Result<(), Failure> {
     app.propose(Command::Copies(Box::new(ReplicasCommand::AcceptLoss { member })), None).await?;
     Ok(())

@@ -61,7 +61,8 @@ impl Fork {
                 reuses: false,
                 format: SaveFormat::V2,
                 now_ms,
-                // Use the default retention. It prunes nothing: any earlier save is a deletion, always kept.
+                // The default retention prunes nothing here. The target key has no files, so any earlier save
+                // only records a deletion, and such saves are always kept.
                 keep_ms: KEEP_MS_DEFAULT,
             };
             app.copies.fork((&self.from, self.save), &self.to, new, record.is_current(self.epoch)).await?

@@ -53,7 +53,8 @@ impl Mobility {
 }
 
 /// Returns the placement requirements `need` as they will be once the key's files are saved. Returns `None`
-/// if the key has no files, or if moving it to another drone is risky.
+/// if the key has no files or a move is risky: the store may have unrecorded saves, the template version is
+/// unproven for this key, or the key's last backend failed.
 fn need_once_saved(need: &Need) -> Option<Need> {
     let mut need = need.clone();
     let files = need.files.as_mut()?;
