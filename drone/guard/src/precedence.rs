@@ -76,8 +76,9 @@ pub(crate) fn wake_promptly(pid: Pid) {
     }
 }
 
-/// Prioritises a process of `holdfast run` over the command, which keeps its caller's priority. Uses the
-/// lowest real-time priority, given `CAP_SYS_NICE` or `RLIMIT_RTPRIO`. Children and threads don't inherit it.
+/// Raises `pid`, a process that renews or enforces the lease of `holdfast run`, above the user's command,
+/// whose priority is unchanged. With `CAP_SYS_NICE` or `RLIMIT_RTPRIO`, `pid` gets the lowest real-time
+/// priority, which its new children and threads do not inherit.
 pub fn outweigh_command(pid: Pid) {
     if is_allowed() {
         shorten_slice(pid.as_raw());
@@ -107,7 +108,8 @@ pub fn lock_memory() -> bool {
     is_allowed() && fs::read("/proc/self/maps").is_ok_and(|maps| failures(maps) == 0)
 }
 
-/// Lowers the priority of a backend without a CPU cgroup. Async-signal-safe after [`is_allowed`].
+/// Gives this process the lowest priority, as a fallback for a backend without a CPU cgroup.
+/// Async-signal-safe once [`is_allowed`] has cached its result.
 pub(crate) fn yield_cpu() {
     if is_allowed() {
         set_nice(0, NICE_LOWEST);

@@ -19,7 +19,6 @@ use std::time::Duration;
 /// The length of the clock ticks in `/proc`.
 const TICK_MS: u64 = 10;
 const ASK_LOOKS_MAX: u32 = 5;
-/// `PF_KTHREAD`, the process flag of a kernel thread.
 const KERNEL_THREAD: u64 = 0x0020_0000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -208,7 +207,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
     Ok(environment.split(|byte| *byte == 0).find_map(value))
 }
 
-/// Fails if `pid` may belong to the drone but hides its environment, as it does during an exec or an exit.
+/// Fails if `pid` is in an exec or an exit, which hides its environment, and the drone may have started it.
 fn check_environ_readable(pid: i32) -> io::Result<()> {
     // The `startcode` field of `stat` is 0 until an exec has set up the environment, and during exit.
     const START_CODE: usize = 26;
@@ -335,8 +334,8 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     }
 }
 
-/// Calls `ask` once for each process that `look` finds, rescanning until no new one appears. Skips processes
-/// started after the first scan, which may be clean-up helpers of processes that were already signalled.
+/// Calls `ask` once for each process that the scan `look` returns, and rescans until none is new. Skips
+/// processes started after the first scan: `ask` sends signals, so these may be helpers started to clean up.
 pub fn visit_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,

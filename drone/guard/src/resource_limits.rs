@@ -30,7 +30,7 @@ const CONTROLLERS: [Controller; 3] = [Controller::Memory, Controller::Pids, Cont
 pub struct ResourceLimits {
     /// The name of the backend's cgroups, which is unique on this machine.
     pub group: String,
-    /// Whether the operator allows a cgroup beside the drone's, outside the drone's restrictions.
+    /// Whether the backend's cgroup may be a sibling of the drone's, where the drone's limits do not apply.
     pub may_be_sibling: bool,
     /// The limit on memory and swap together.
     pub memory_bytes: Option<u64>,
@@ -57,7 +57,8 @@ pub(crate) struct BackendGroups {
 }
 
 impl BackendGroups {
-    /// Moves this single-threaded process into its cgroups. Only a required one can fail. Async-signal-safe.
+    /// Moves this single-threaded process into the backend's cgroups. Fails only if it cannot enter one that
+    /// enforces a requested limit. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
         precedence::raise_oom_score();
         for entrance in &self.entrances {
@@ -94,9 +95,10 @@ impl ResourceLimits {
         }
     }
 
-    /// Returns true if the backend's cgroup goes under the parent for backends with limits. A backend with
-    /// only the default process limit goes there only if the drone's cgroup is not delegated. Otherwise it
-    /// gets a threaded cgroup, which is faster to enter and stays in the drone's systemd unit.
+    /// Returns true if the backend's cgroup is placed like that of a backend with limits: in v2, outside the
+    /// drone's cgroup. With only the default process limit, that happens only if it is allowed and systemd
+    /// has not delegated the drone's cgroup. A threaded cgroup is preferred: it is faster to enter, and stays
+    /// in the drone's systemd unit.
     fn needs_limited_parent(&self, hierarchy: &Hierarchy) -> bool {
         self.has_limits()
             || (self.processes_default.is_some() && self.may_be_sibling && !hierarchy.is_delegated())
@@ -106,7 +108,8 @@ impl ResourceLimits {
         self.may_be_sibling || !(is_v2 && self.has_limits())
     }
 
-    /// Creates the cgroups, and a v2 one for pausing if `freezes`. Fails only if a limit cannot be enforced.
+    /// Creates the backend's cgroups. If `freezes` is set and none of them is v2, adds a v2 cgroup in which
+    /// the backend's processes can be frozen. Fails only if a requested limit cannot be enforced.
     pub(crate) fn make_groups(&self, freezes: bool) -> io::Result<BackendGroups> {
         let hierarchies = Hierarchies::read();
         let mut groups = self.make_limit_groups(&hierarchies)?;
@@ -159,8 +162,9 @@ impl ResourceLimits {
         Ok(entrance)
     }
 
-    /// Returns a CPU cgroup that keeps the command of `holdfast run` from starving the guard. It is needed
-    /// only if the caller's v1 cgroup denies the guard [real-time priority](precedence::outweigh_command).
+    /// Returns the settings of a CPU cgroup that keeps the command of `holdfast run` from starving the guard.
+    /// Returns `None` unless the caller's v1 cgroup has no real-time budget: only then does that cgroup deny
+    /// the guard the [real-time priority](precedence::outweigh_command) that normally protects it.
     pub(crate) fn for_command() -> Option<Self> {
         let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
         let budget = number(hierarchy.own_and_ancestors().next()?.join("cpu.rt_runtime_us"));
@@ -173,7 +177,7 @@ impl ResourceLimits {
         })
     }
 
-    /// Moves this process into the cgroup from [`Self::for_command`], ignoring errors.
+    /// Creates the CPU cgroup that [`Self::for_command`] named, and moves this process there. Ignores errors.
     pub(crate) fn enter_as_command(&self) {
         let entrance =
             Hierarchies::read().find(Controller::Cpu).and_then(|cpu| cpu.create(&self.group, false));
@@ -222,13 +226,12 @@ fn number(file: impl AsRef<Path>) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// Returns the directories of this process's memory cgroup and of its ancestors.
 pub fn own_memory_cgroups() -> Vec<PathBuf> {
     let memory = Hierarchies::read().find(Controller::Memory);
     memory.iter().flat_map(Hierarchy::own_and_ancestors).map(Path::to_owned).collect()
 }
 
-/// Returns the path that the memory cgroup `group` has if the backend has a memory limit.
+/// Returns the directory of a backend's memory cgroup `group`, assuming that the backend has a memory limit.
 pub fn memory_cgroup_of(group: &str) -> Option<PathBuf> {
     Some(Hierarchies::read().find(Controller::Memory).ok()?.parent(true).join(group))
 }
@@ -299,8 +302,8 @@ fn remove_abandoned(hierarchy: &Hierarchy) {
     }
 }
 
-/// Removes cgroups left by crashes, and tries to create those of `probe`, a backend without limits. Returns
-/// an error message for each controller that failed. Called when a drone starts.
+/// Removes cgroups left by crashes when a drone starts. Then tests cgroup support by creating the cgroups of
+/// `probe`, a dummy backend without limits. Returns an error message for each controller that failed.
 pub fn prepare_groups(probe: &ResourceLimits) -> Vec<String> {
     all_hierarchies().for_each(|hierarchy| remove_abandoned(&hierarchy));
     let groups = probe.make_limit_groups(&Hierarchies::read());

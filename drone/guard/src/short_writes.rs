@@ -21,7 +21,8 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::time::Duration;
 
-/// The shortest interval for polling traced threads. A blocking wait would race with the main thread's wait.
+/// The shortest interval for polling traced threads. A blocking `waitpid` cannot replace the polling, since
+/// it would race with the guard's main thread, which also waits for children.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(10);
 const WRITES: [i64; 4] = [SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg];

@@ -47,7 +47,8 @@ pub(crate) struct StopSocket {
 }
 
 impl StopSocket {
-    /// Binds the sockets if the backend has files. If that fails, they are saved only when the backend ends.
+    /// Binds the sockets on which the drone requests pauses, if the backend has files to save. If binding
+    /// fails, returns `None`, and the files are saved only when the backend ends.
     pub(crate) fn bind(arm: &Arm) -> Option<Self> {
         let dir = arm.files.as_ref().and(arm.log.as_ref())?.parent()?;
         bind(dir, SOCKET)
@@ -91,7 +92,8 @@ impl StopSocket {
     }
 }
 
-/// Takes the lock that a thread holds while it stops processes, so that no other thread resumes them.
+/// Takes the lock that a thread must hold while it keeps backend processes suspended, whether to save files
+/// or to interrupt a command. Without it, one thread could resume processes that another needs suspended.
 pub(crate) fn exclude_stops() -> MutexGuard<'static, ()> {
     static STOPPING: Mutex<()> = Mutex::new(());
     STOPPING.lock().unwrap_or_else(PoisonError::into_inner)
@@ -128,7 +130,8 @@ impl Stopper {
         Self { dir, freezer: OnceLock::new() }
     }
 
-    /// Returns false only if no `O_DIRECT` write, which continues in a paused backend, is in flight. Blocks.
+    /// Returns true if the backend may have an `O_DIRECT` write in flight, or if that is unknown. Such a
+    /// write continues even while the backend's processes are frozen. Blocks.
     pub fn may_write_directly(&self) -> bool {
         self.freezer().and_then(Freezer::may_write_directly).unwrap_or(true)
     }
@@ -150,14 +153,15 @@ impl Stopper {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
-        // Bind the socket to an automatic address. A guard of release 0.7 treats an unbound peer as an older
-        // drone, for which it lengthens the backend's pause to list the mapped files.
+        // Autobind the socket, for compatibility: a guard of release 0.7 takes a peer without an address for
+        // an older drone, and then keeps the backend frozen for longer, to list its mapped files.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
         Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))
     }
 
-    /// Pauses the backend and runs `work` with the pause's deadline. Fails if it resumed first. Blocks.
+    /// Freezes the backend's processes, and calls `work` with the time at which the freeze expires. Fails if
+    /// the processes resumed before `work` returned. Blocks.
     pub fn while_stopped(&self, work: impl FnOnce(Instant)) -> io::Result<()> {
         let mut guard = self.connect(SOCKET)?;
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;

@@ -1,5 +1,6 @@
-//! Containment by ptrace: the kernel attaches the guard to every process and thread that the command starts, and kills them all
-//! when the guard dies. The guard inspects nothing, and resumes each stop at once.
+//! Uses ptrace to keep the command of `holdfast run` from outliving the guard. The guard traces all of the
+//! command's processes and threads, so the kernel kills them when the guard dies. The guard inspects nothing,
+//! and resumes a tracee at once whenever it stops.
 
 use crate::forked::exit_now;
 use nix::errno::Errno;

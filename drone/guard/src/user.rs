@@ -46,7 +46,6 @@ impl Credentials {
         Ok(Self { uid, gid, groups })
     }
 
-    /// Makes this user the owner of the backend's own directory.
     pub(crate) fn own(&self, work: &Path) -> io::Result<()> {
         std::os::unix::fs::chown(work, Some(self.uid.as_raw()), Some(self.gid.as_raw()))
     }

@@ -23,7 +23,6 @@ const ENGINE_MS_MAX: i64 = 2_000;
 const LOCK_AFTER_MS: i32 = 20;
 const REMOVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The process name of a container's watchdog.
 pub const WATCHDOG_NAME: &CStr = c"holdfast-deputy";
 
 /// The process name of `holdfast run`'s watchdog, chosen so that `pkill holdfast` misses it.
@@ -86,7 +85,8 @@ pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline)
     let remains = Leftovers::new(&target.id, Some(target.permit.clone())).with_seen(init.is_some());
     loop {
         Hunt::run(|| remains.look());
-        // If the container runs but its processes are invisible from here, only the engine can end it.
+        // Return unless the container still runs and this watchdog has never seen its processes in `/proc`.
+        // In that case only the container engine can end it.
         if remains.were_seen() || !says_running(target) {
             return;
         }

@@ -125,7 +125,7 @@ impl Backends {
         outbound: &Outbound,
     ) -> io::Result<Attachment> {
         let mut attached = self.attached.lock();
-        // Detach the port's previous backend, whose release may still be queued.
+        // Detach any earlier backend on the same port: releases run in the background, and may be pending.
         self.detach(&mut attached, address.port());
         let attachment = Attachment {
             address,
@@ -141,7 +141,8 @@ impl Backends {
         Ok(attachment)
     }
 
-    /// Returns the link group whose firewall rules enforce `outbound`. Equal allowlists share one group.
+    /// Returns the interface group for a backend's link. The firewall selects outbound rules by that number,
+    /// so this loads the rules for `outbound` if needed. Equal allowlists share one group.
     fn group_for(&self, attached: &mut Attached, outbound: &Outbound) -> io::Result<u32> {
         let list = match outbound {
             Outbound::Nothing => return Ok(GROUP_CLOSED),

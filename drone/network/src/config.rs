@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::process::{Command, Output};
 
 /// Runs a command like [`Command::output`], with its standard streams already set. The drone supplies this
-/// function, since it would reap as an orphan any child process that it has not registered.
+/// function so that it can register the child: its orphan reaper would take an unregistered child's status.
 pub type RunCommand = fn(&mut Command) -> io::Result<Output>;
 
 #[derive(Debug, Clone)]
@@ -34,13 +34,11 @@ pub enum BackendKind {
 pub struct ClusterAddresses {
     /// The addresses of the cluster's machines, which backends must not reach.
     pub machines: Vec<IpAddr>,
-    /// The source addresses from which proxies connect to backends.
     pub proxy_sources: Vec<IpAddr>,
     /// The proxies' visitor-facing addresses, which backends may also connect to.
     pub proxy_listeners: Vec<SocketAddr>,
 }
 
-/// The destinations that a backend may connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outbound {
     /// The backend may open no connections, not even for DNS.

@@ -21,8 +21,8 @@ const MTU: u32 = 1280;
 const ATTEMPTS: u32 = 12;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Returns advice if a default-deny nftables table in `tables` blocks backends from the internet. The probe
-/// sends from `source`, an unused address, and names its link after `id`, which no drone may have.
+/// Sends test packets towards the internet, and returns advice if the default-deny nftables `tables` block
+/// them. `source` must be an unused address. `id` names the temporary link, so it must be no drone's id.
 pub fn problem(run: RunCommand, tables: &[&str], id: u32, source: Ipv4Addr) -> io::Result<Option<String>> {
     // Check for a route by connecting a UDP socket, which sends nothing.
     let has_route =
@@ -46,7 +46,7 @@ pub fn problem(run: RunCommand, tables: &[&str], id: u32, source: Ipv4Addr) -> i
 fn passes(run: RunCommand, name: &str, source: Ipv4Addr) -> io::Result<bool> {
     let links = Links::open()?;
     let probed = probe(run, &links, name, source);
-    // If this cleanup fails, a drone deletes the probe's nftables table once the probe's link is gone.
+    // If this cleanup fails, a drone deletes the temporary nftables table once the link `name` is gone.
     let removed = links.delete(name).and_then(|()| nftables::apply(run, &delete(name)));
     probed.and_then(|has_passed| removed.map(|()| has_passed))
 }

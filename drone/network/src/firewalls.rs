@@ -10,7 +10,7 @@ use crate::layout::NAME_PREFIX;
 use crate::rules::listing::{ListedChain, ListedTable};
 use std::{fs, io};
 
-/// Each hook that needs an accept rule, with its interface match in nftables and in iptables.
+/// The netfilter hooks that need a rule to accept backends' traffic: (hook, nftables match, iptables flag).
 const ACCEPTS: [(&str, &str, &str); 4] = [
     ("input", "iifname", "-i"),
     ("forward", "iifname", "-i"),

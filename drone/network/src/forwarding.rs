@@ -46,8 +46,8 @@ pub fn enable_ipv4(link: &Link) -> io::Result<()> {
     Ok(())
 }
 
-/// Enables IPv6 forwarding, and then returns the links to host mode. Sets `accept_ra` to 2 meanwhile, or the
-/// kernel would delete the routes that the links learned from router advertisements.
+/// Enables IPv6 forwarding, which puts every link in router mode, and then reverts each link's mode. Sets
+/// `accept_ra` to 2 meanwhile, or the kernel would delete the routes learned from router advertisements.
 pub fn enable_ipv6(links: &[Link]) -> io::Result<()> {
     if ipv6()? != Forwarding::Off {
         return Ok(());
@@ -68,7 +68,7 @@ pub fn enable_ipv6(links: &[Link]) -> io::Result<()> {
     to_restore.iter().try_for_each(|(setting, value)| sysctl::set(setting, value))
 }
 
-/// Disables forwarding wherever only drones enabled it.
+/// Turns off each IP forwarding sysctl that has the drones' value, 2. Another program's value is left alone.
 pub fn disable(links: &[Link]) -> io::Result<()> {
     for setting in links.iter().map(ipv4_setting).chain([IPV6.to_owned()]) {
         if read(&setting)? == Forwarding::ForDrones {

@@ -1,8 +1,8 @@
 //! The names and addresses of one drone's network.
 //!
-//! The lower half of the subnet has the machine's address and the name servers. The upper half is for the
-//! router namespace and the backends. A container engine is told only that half, so containers reach the
-//! lower half through the router. Each IPv4 address has an IPv6 address that ends with it.
+//! The lower half of the subnet has the machine's address and the name servers, and the upper half has the
+//! router namespace and the backends. The container engine gets only the upper half as its subnet, so
+//! containers reach the lower half through the router. Each IPv4 address has an IPv6 twin that ends with it.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -115,7 +115,7 @@ impl Layout {
         [53, 54, 55].map(|offset| self.address(offset))
     }
 
-    /// Returns two source addresses for firewall probes: one for a running drone, one for `check_firewall`.
+    /// Returns the source addresses of firewall test packets: a running drone's, and `check_firewall`'s.
     pub fn probe_sources(&self) -> [Ipv4Addr; 2] {
         [100, 101].map(|offset| self.address(offset))
     }

@@ -31,7 +31,7 @@ pub struct Machine {
     state: Mutex<TableState>,
     /// The last logged error from adding accept rules, for each kind of firewall.
     firewall_errors: Mutex<BTreeMap<&'static str, String>>,
-    /// The firewall probe's last input (the tables that refused our accept rules) and the problem it found.
+    /// The tables that refused our accept rules at the last connectivity test, and the problem that it found.
     tested_firewall: Mutex<(String, Option<String>)>,
 }
 
@@ -50,7 +50,8 @@ struct TableState {
 #[derive(Debug)]
 struct LoadedTable {
     rule_count: usize,
-    /// The table's nftables handle, once listed. A new handle reveals that a saved ruleset was restored.
+    /// The table's nftables handle, once listed. It changes if another program recreates the table, as by
+    /// restoring a saved ruleset.
     handle: Option<u64>,
 }
 
@@ -131,7 +132,7 @@ impl Machine {
             }
         }
         blackholes::replace(&wanted_blackholes(&facts, &links, addresses))?;
-        // Enable forwarding only after the rules that drop other programs' forwarded traffic are in place.
+        // Enable IP forwarding last, once the rules above drop all forwarded traffic but the backends'.
         if facts.restricts_ipv6 {
             forwarding::enable_ipv6(&links)?;
         }

@@ -61,7 +61,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Sets up the network. `earlier` is the previous drone's router namespace, if a guard process holds it.
+    /// Sets up the network. `earlier` is the namespace that routed the backends' traffic before the drone
+    /// restarted, if a guard process has kept it open. That namespace is then reused.
     pub fn open(config: NetworkConfig, earlier: Option<OwnedFd>) -> io::Result<Self> {
         let _lock = namespace::lock()?;
         let kept_subnet = earlier.as_ref().map(router::subnet_of).transpose()?;
@@ -113,8 +114,8 @@ impl Network {
         Ok((attachment, namespace))
     }
 
-    /// Admits a container on the [trunk](Self::trunk). It must have the attachment's addresses, and a
-    /// hardware address of `02:42` followed by the IPv4 address.
+    /// Attaches a container through the containers' [macvlan network](Self::trunk). The container must use
+    /// the returned IP addresses, and a MAC address of `02:42` followed by its IPv4 address.
     pub fn attach_container(
         &self,
         address: SocketAddr,
@@ -145,7 +146,6 @@ impl Network {
         self.workers().find_map(Worker::problem).or_else(|| self.machine.firewall_problem())
     }
 
-    /// Returns the text of a new backend's `/etc/resolv.conf`.
     pub fn resolv_conf(&self) -> String {
         self.monitor.resolvers().resolv_conf(&self.layout)
     }

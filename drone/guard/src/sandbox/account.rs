@@ -45,7 +45,6 @@ impl Account {
         others.chain([own.as_str()]).flat_map(|entry| [entry, "\n"]).collect()
     }
 
-    /// Returns `original` with an entry for this user's group.
     pub fn group(&self, original: &str) -> String {
         if original.lines().any(|entry| has_id(entry, self.gid)) {
             return original.to_owned();

@@ -102,7 +102,7 @@ pub(super) struct MountMaintenance {
 }
 
 impl MountMaintenance {
-    /// Mounts the backend's files over those in `/etc`. Returns false if the host lacks any of them.
+    /// Mounts the backend's own `ETC_FILES` over the host's in `/etc`. Returns false if the host lacks one.
     pub fn cover_etc(&self) -> io::Result<bool> {
         let own_device = self.etc.metadata()?.dev();
         let mut is_complete = true;

@@ -1,10 +1,10 @@
 //! The sandbox of a process backend under `--isolate-backends`. Backends share a user, so permissions do not
 //! separate them. Instead, each has its own mount, IPC, UTS and network namespace.
 //!
-//! A thread of the guard builds the namespaces and stays in them, for [`maintenance`]. The main process and
-//! every command join them between fork and exec. The guard's other threads and its init stay outside.
-//!
-//! The guard holds the namespaces until it exits, so freeing their memory does not delay its last report.
+//! A thread of the guard builds the namespaces and stays in them, for [`maintenance`]. The backend's main
+//! process, and each command run in the backend, join them between fork and exec. The guard's other threads
+//! and the init process of the PID namespace stay outside. The guard holds the namespaces until it exits, so
+//! that freeing their memory does not delay its last report to the drone.
 
 mod account;
 mod maintenance;
@@ -136,7 +136,7 @@ pub(crate) struct SandboxEntrance {
     /// The sandbox's root, which differs from the mount namespace's if the drone runs in a chroot.
     root: File,
     terminals: File,
-    /// The device number of the host's `/proc`, to detect that the sandbox has no `/proc` of its own yet.
+    /// The device number of the host's `/proc`. A joining process that still sees it mounts a new `/proc`.
     machines_proc: libc::dev_t,
     filter: SyscallFilter,
     pub account: Account,

@@ -40,7 +40,7 @@ fn mount_new(kind: &str, target: impl AsRef<Path>, flags: libc::c_ulong, options
         .context(format_args!("mounting {kind} at {}", target.display()))
 }
 
-/// Builds the sandbox's mount namespace for this thread, which must be in its other namespaces.
+/// Builds the sandbox's mount namespace for this thread, which must be in the sandbox's other namespaces.
 pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     let Plan { arm, account, .. } = plan;
     let of_machine = MountTable::open()?;
@@ -83,7 +83,8 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     for (tree, path) in own_dirs {
         tree.cover(path)?;
     }
-    // Fill `/run` last, so that the guard, as root, never enters a directory that the backend's user owns.
+    // Create the directories in `/run` last. The backend's user owns them, so the guard, which runs as root,
+    // must not follow a path through them afterwards.
     run.create(account.uid, account.gid).context("/run")?;
 
     let maintenance = MountMaintenance { of_machine, own, inherited, etc };
@@ -121,7 +122,8 @@ fn own_dirs(arm: &Arm) -> io::Result<Vec<(MountTree, PathBuf)>> {
     Ok(dirs)
 }
 
-/// Mounts the scratch tmpfs beneath the backend's `/run`. Returns its root, which has the [`ETC_FILES`].
+/// Mounts one tmpfs at `/run`, and a subdirectory of it on each of `dirs`. One of those is `/run` itself,
+/// which hides the root of the tmpfs. Returns that root, which holds the [`ETC_FILES`].
 fn mount_scratch(plan: &Plan, dirs: &BTreeSet<PathBuf>) -> io::Result<File> {
     let root = Path::new("/run");
     let bytes = plan.scratch_bytes;
@@ -163,7 +165,6 @@ fn mount_kernel_interfaces() -> io::Result<()> {
 struct RunSkeleton {
     /// Empty directories, owned by the backend's user.
     dirs: Vec<PathBuf>,
-    /// Symbolic links, as (path, target).
     links: Vec<(PathBuf, PathBuf)>,
 }
 

@@ -10,7 +10,6 @@ use std::io;
 
 /// The numbers of system calls in one ABI. A process can also use the 32-bit ABI of its machine.
 struct Abi {
-    /// The ABI's `AUDIT_ARCH_*` value.
     arch: u32,
     /// The number of `add_key`. `request_key` and `keyctl` have the next two numbers.
     add_key: u32,
@@ -79,7 +78,7 @@ impl SyscallFilter {
             program.push(skip_unless(abi.arch, rules.len() as u8));
             program.extend(rules);
         }
-        // Kill a process of an unknown architecture, so that the sandbox's probe fails on such a machine.
+        // Kill a process of an unknown architecture, so that `probe_sandbox` reports such a machine as unfit.
         program.push(statement(BPF_RET, libc::SECCOMP_RET_KILL_PROCESS));
         Self(program)
     }

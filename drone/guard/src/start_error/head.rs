@@ -15,7 +15,6 @@ const MACHINES: [(u16, &str); 7] = [
     (243, "riscv64"),
 ];
 
-/// Returns the words of a script's `#!` line.
 pub(super) fn interpreter_line(head: &[u8]) -> Option<Vec<String>> {
     let line = String::from_utf8_lossy(first_line(head.strip_prefix(b"#!")?));
     Some(line.split_ascii_whitespace().map(str::to_owned).collect())

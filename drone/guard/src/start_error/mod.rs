@@ -43,8 +43,8 @@ pub(crate) fn describe_own(arm: &Arm, error: &io::Error) -> String {
     describe(arm, error, |errno| program::obstacle(arm, errno))
 }
 
-/// Like [`describe_own`], but called in the guard with the `error` of [`Command::spawn`]. `enter_backend`
-/// runs in a new child, and repeats the setup that preceded the failed exec.
+/// Explains why `arm.command` was not started, given the guard's `error` from [`Command::spawn`]. If the exec
+/// failed, forks a child that calls `enter_backend` to repeat the backend's setup, and inspects files there.
 pub(crate) fn describe_child(
     arm: &Arm,
     error: &io::Error,
@@ -54,8 +54,8 @@ pub(crate) fn describe_child(
         let (reader, mut writer) = io::pipe().ok()?;
         let arm = arm.clone();
         let mut inspector = Command::new("/");
-        // SAFETY: of the locks that the guard's other threads may hold, the child needs only the
-        // allocator's, which the C library takes for a fork.
+        // SAFETY: another thread may hold a lock at the fork, but the child takes only the allocator's lock,
+        // which the C library keeps usable across a fork.
         unsafe {
             inspector.pre_exec(move || {
                 enter_backend()?;

@@ -90,7 +90,7 @@ pub(super) fn find(arm: &Arm, name: &str) -> Option<PathBuf> {
     if name.contains('/') {
         return find_at(Path::new(name));
     }
-    // The command of `holdfast run` inherits its environment.
+    // Fall back to this process's `PATH`, which the command of `holdfast run` inherits.
     let search_path = arm.env.get("PATH").map(Into::into).or_else(|| std::env::var_os("PATH"))?;
     let files = || std::env::split_paths(&search_path).map(|dir| dir.join(name)).filter(|it| it.is_file());
     files().find(|file| is_executable(file)).or_else(|| files().next())

@@ -17,7 +17,6 @@ const PROTOCOL: u8 = 104;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Blackhole {
-    /// The address family: `AF_INET` or `AF_INET6`.
     pub family: i32,
     pub link: String,
 }

@@ -112,7 +112,6 @@ impl Links {
         self.0.query(&request, parse_address).cannot("list addresses")
     }
 
-    /// Lists the routes of all tables.
     pub fn routes(&self) -> io::Result<Vec<KernelRoute>> {
         let request = request(libc::RTM_GETROUTE, DUMP, Body(vec![0; RTMSG_BYTES]));
         self.0.query(&request, parse_route).cannot("list routes")
@@ -124,7 +123,6 @@ impl Links {
         Ok(links.cannot(format_args!("look up the link {name}"))?.and_then(|mut links| links.pop()))
     }
 
-    /// Brings the link up, and returns its index.
     pub fn set_up(&self, name: &str) -> io::Result<u32> {
         let body = link_header(0, libc::IFF_UP).text(libc::IFLA_IFNAME, name);
         self.0

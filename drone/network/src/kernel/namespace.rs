@@ -11,7 +11,6 @@ use std::{io, thread};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Opens the calling thread's namespace.
 pub fn current() -> io::Result<OwnedFd> {
     Ok(File::open("/proc/thread-self/ns/net").cannot("open the network namespace")?.into())
 }

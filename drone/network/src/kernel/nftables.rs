@@ -29,17 +29,14 @@ pub fn list(run: RunCommand) -> io::Result<String> {
     programs::output(run, "nft", &["--handle", "--stateless", "--terse", "list", "ruleset"], "")
 }
 
-/// Returns whether the kernel would accept `script`, without applying it.
 pub fn would_accept(run: RunCommand, script: &str) -> bool {
     programs::output(run, "nft", &["--check", "--file", "-"], script).is_ok()
 }
 
-/// Lists one table of the family `inet`.
 pub fn list_with_counters(run: RunCommand, table: &str) -> io::Result<String> {
     programs::output(run, "nft", &["list", "table", "inet", table], "")
 }
 
-/// A key or a value of an nftables set element.
 #[derive(Debug, Clone, Copy)]
 pub enum Datum {
     Port(u16),
