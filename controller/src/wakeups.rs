@@ -14,7 +14,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-/// Capacity of the channel that broadcasts the ids of changed backends.
 const CHANGED_BACKENDS_MAX: usize = 16_384;
 /// Capacity of the channel that sends key renewals to the key feed. Exceeds one batch of proposals.
 const RENEWALS_MAX: usize = 65_536;

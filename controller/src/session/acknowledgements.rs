@@ -51,11 +51,11 @@ impl Acknowledgements {
     }
 }
 
-/// Announces to all replicas that the drone closed its socket, by an empty acknowledgement.
+/// Tells all replicas that the drone closed its socket. An `AckActions` entry without actions means that.
 pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let app = drone.app.clone();
     let session = drone.session.clone();
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
-    // Do not retry: if the entry is lost, the missing heartbeats also show that the drone is gone.
+    // Do not retry. If this proposal is lost, the drone's missing heartbeats show later that it is gone.
     async move { drop(app.proposals.batcher.propose_once(command, Urgency::Now).await) }
 }

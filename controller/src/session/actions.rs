@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Maximum new actions, and maximum resent ones, queued per pass. At worst that is a few dozen MiB.
 pub const PER_TURN_MAX: usize = 128;
-/// Maximum pages of older actions read per resend pass.
 const RESEND_PAGES_MAX: usize = 4;
 /// Capacity of the queue of keyless backends to terminate. Fits a whole backend list, with room to spare.
 const UNHELD_QUEUED_MAX: usize = 2 * BACKENDS_LISTED_MAX;
@@ -54,7 +53,7 @@ impl Actions {
         let due = self.tracker.fresh(Instant::now(), room, |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
-        // End this session if a newer one replaced it. Only the newest session can have due actions.
+        // End this session if a newer one replaced it. That cannot be the case if it has due actions.
         if due.is_empty() && local.view.drone(drone.id)?.is_none_or(|it| it.session.id != drone.session) {
             return Err(End::replaced());
         }
@@ -70,7 +69,8 @@ impl Actions {
         Ok(())
     }
 
-    /// Resends unacknowledged actions, except those that are still in transit or were until recently.
+    /// Resends unacknowledged actions. Skips a backend if a message for it is in transit to the drone now, or
+    /// was at the previous call.
     pub fn send_again(&mut self, drone: &mut Drone) -> Result<(), End> {
         let local = drone.app.store.local();
         let mut due = self.tracker.again(Instant::now(), room(drone), |after, limit| {
@@ -130,8 +130,8 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             }
             PendingAction::Terminate { .. } => (Lane::FIRST, None),
         };
-        // If the outbox has no room for messages of this size, skip the action so that it does not delay
-        // smaller ones. A later resend delivers it.
+        // If the send queue for this size of message is full, skip the action so that it does not delay
+        // smaller ones. It stays unacknowledged, so `send_again` delivers it later.
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
@@ -168,7 +168,6 @@ fn before((index, sub): At) -> Option<At> {
     }
 }
 
-/// Tracks which actions a session has sent, and when.
 #[derive(Debug, Default)]
 pub struct Tracker {
     newest: Option<At>,
@@ -270,8 +269,8 @@ pub fn message(
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
-    // When terminating a backend that was never reported, send its token, so that a drone that never started
-    // it can report it as terminated. Skip Plane's drones, which cannot prove that they never started it.
+    // When terminating a backend that is still `Scheduled`, send its fencing token, so that a drone that
+    // never started it can report it as terminated. Plane's drones cannot prove that, so they get no token.
     let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
         && due.backend.state().status() == BackendStatus::Scheduled
         && due.backend.drone.data_id.is_some();
@@ -293,7 +292,7 @@ pub fn message(
                 proxy_secret,
                 visitor_origins,
                 provenance,
-                // A backend cannot gain an idle limit later, so the drone need not report its activity.
+                // A backend without an idle limit never gets one, so its activity need not be reported.
                 no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
                 ..launch.options().clone()
             };

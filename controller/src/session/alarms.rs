@@ -21,7 +21,7 @@ use holdfast_types::{DroneId, FencingToken};
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-/// Maximum waits for an alarm per session: one per backend, plus the wait that is about to replace it.
+/// Maximum pending `Wait` queries per session: two per backend, as a new one briefly overlaps the old one.
 const WAITS_MAX: usize = 2 * BACKENDS_LISTED_MAX;
 /// How long an alarm change may wait for one of the permits that limit the changes of all drones.
 const TURN_DEADLINE: Duration = Duration::from_secs(2);
@@ -129,8 +129,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// Returns `alarm` for a backend's read or wait, and marks it as read so that the backend may change it.
-    /// Never call this for a change request: a retry could then end an alarm that the backend has not seen.
+    /// Returns `alarm` to a backend that reads or awaits it, and records the read: a backend may change only
+    /// alarms that it has seen. Never call this for a change, whose retry could then end an unseen alarm.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {

@@ -1,6 +1,7 @@
 //! A drone's list of backends. It comes in pages, and takes effect after the last (`holdfast_state::drones::Listing`).
 //!
-//! The drone gets no action until then, so it learns the ports that proxies still use before its first spawn.
+//! The drone gets no action until then. So before its first spawn, it learns which ports to avoid because
+//! proxies may still route to them.
 
 use super::drone::Drone;
 use crate::app::App;
@@ -23,7 +24,7 @@ const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
 pub struct BackendList {
-    /// The IP address whose still-routed ports the drone asked for. Cleared once they are looked up.
+    /// Set until the lookup starts, if the drone asked which ports at this IP proxies may still route to.
     asks_ports_at: Option<IpAddr>,
     pages: VecDeque<BackendsPage>,
     /// The comparison of the earlier pages with the state. `None` while a page is in flight.
@@ -44,7 +45,6 @@ pub enum ListProgress {
 }
 
 impl BackendList {
-    /// Creates the state for a drone that must send its list of backends.
     pub fn awaited(asks_ports_at: Option<IpAddr>) -> Self {
         Self { asks_ports_at, ..Self::default() }
     }
@@ -78,7 +78,8 @@ impl BackendList {
         Ok(())
     }
 
-    /// Starts the next step, unless one is in flight: looking up still-routed ports, or comparing a page.
+    /// Unless a step is in flight, looks up the ports that proxies may still route to, or else compares the
+    /// next page of the drone's list with the state.
     pub fn next(
         &mut self,
         drone: &Drone,

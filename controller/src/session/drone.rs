@@ -24,12 +24,12 @@ pub struct Drone {
     pub is_admin: bool,
     /// The cluster's default lease durations, which never change. A key may have its own.
     pub lease: LeaseConfig,
-    /// The cluster's maximum ttl at registration, no higher than the value sent to the drone. If the maximum
-    /// rises above this, the drone must register again.
+    /// The cluster's maximum key ttl at registration. The handshake told the drone at least this value. If
+    /// the maximum rises above it, the session ends, so that the drone reconnects and learns the new one.
     pub ceiling_ms: u64,
     /// The cluster's format level just before registration. If it rises, the drone must register again.
     pub format_level: u32,
-    /// Whether a renewal response may be split into several messages: true for drones with per-key leases.
+    /// Whether the drone accepts a renewal response split over several messages. Those with per-key ttls do.
     pub takes_parts: bool,
     /// Whether the drone can run commands in its backends. Plane's drone cannot.
     pub takes_exec: bool,

@@ -18,7 +18,6 @@ use holdfast_types::{DroneId, FencingToken};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Capacity of a session's queue of activity messages.
 const QUEUED_MAX: usize = 4;
 /// Timeout for proposing a drone's notice to the Raft log, which takes two round trips from a follower.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,7 +52,8 @@ impl Notices {
         }
     }
 
-    /// Starts the next notice's proposal, if possible. Acknowledges at once notices that need none.
+    /// Proposes the drone's next activity or shutdown notice, unless one is in flight or the outbox is busy.
+    /// A notice that would not change the state is acknowledged at once instead.
     pub fn next(
         &mut self,
         drone: &mut Drone,
@@ -99,7 +99,7 @@ impl Notices {
         };
         let mut items = Vec::new();
         for item in backends {
-            // Skip backends without an idle limit, which a drone with an old journal may still report.
+            // Skip backends without an idle limit. A drone may report them if its record of them is old.
             if view.backend(&item.backend)?.is_none_or(|backend| backend.limits.max_idle_seconds.is_some()) {
                 items.push(report(item));
             }
@@ -115,7 +115,7 @@ impl Notices {
         Ok(Some(Notice { command, acknowledgement }))
     }
 
-    /// Acknowledges the notice, naming the idle backends that the drone must report again later.
+    /// Acknowledges a recorded notice. For activity, tells the drone when to recheck each idle backend.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<(), End> {
         self.is_in_flight = false;
         let mut acknowledgement = proposed.acknowledgement;

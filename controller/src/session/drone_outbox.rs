@@ -29,7 +29,7 @@ pub struct DroneOutbox {
 }
 
 impl DroneOutbox {
-    /// Creates an outbox. Without `has_parts`, large spawns are held back until [`Self::release_large`].
+    /// Creates an outbox. If messages cannot be split (`has_parts`), large spawns wait for `release_large`.
     pub fn new(out: mpsc::Sender<Message>, has_parts: bool) -> Self {
         let mut queue = SendQueue::new(has_parts);
         queue.hold_large(!has_parts);

@@ -32,7 +32,8 @@ struct PendingQuery {
 #[derive(Debug, Default)]
 pub struct ExecQueries {
     waiting: PendingRequests<PendingQuery>,
-    /// Who began each command, and when it last replied. After a reconnect, clients' polls refill this map.
+    /// Who started each command, and when the drone last replied about it, to kill it if the caller's token
+    /// is revoked. A new session starts empty, and adds a command when a client's poll of it succeeds.
     callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
 }
 

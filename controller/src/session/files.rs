@@ -20,7 +20,7 @@ const KEY_BYTES: usize = 1024;
 
 pub struct Replied {
     reply: Numbered<Result<FilesReply, FilesFailure>>,
-    /// The ids of the pending jobs that are completed if the drone's query commits a save.
+    /// The ids of the save jobs sent to the drone that count as done if this query commits a save.
     jobs: Vec<u64>,
 }
 
@@ -39,7 +39,7 @@ impl Files {
         }
     }
 
-    /// Starts the next query, unless the outbox is busy. `store` is the drone's reported store.
+    /// Starts the next query, unless the outbox is busy. `store` is where the drone says that it saves files.
     pub fn next(
         &mut self,
         drone: &Drone,
@@ -47,7 +47,7 @@ impl Files {
     ) -> Option<impl Future<Output = Replied> + Send + use<>> {
         let Numbered { id, body } = self.waiting.pop_front_if(|_| !drone.outbox.is_busy())?;
         self.in_flight += 1;
-        // Search the pending jobs only for queries that require one, since there may be thousands.
+        // Only these queries must match an administrator's job. Others skip searching thousands of jobs.
         let needs_job = matches!(
             body,
             FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }

@@ -1,7 +1,7 @@
 //! Passes backends' output from the drone to HTTP readers.
 //!
-//! No reader delays the session: lines that a slow one has no room for are replaced by a notice, and its
-//! last message reports the gap as a problem.
+//! A slow reader never delays the session. Lines that do not fit in its buffer are replaced by a line that
+//! says so, and the last message to that reader has `problem` set.
 
 use super::drone::Drone;
 use crate::drones::live_sessions::{LogsWanted, WantedText};
@@ -13,7 +13,6 @@ use tokio::sync::mpsc::error::TrySendError;
 
 const SKIPPED: &str = "[holdfast: lines were dropped here, because they were not read in time]";
 
-/// A session's log readers, by request id.
 #[derive(Debug, Default)]
 pub struct Logs {
     readers: PendingRequests<Reader>,

@@ -145,11 +145,11 @@ pub async fn register(
         out: handshake.reach.then(|| out.downgrade()),
     };
     let Origin { asks_ports_at, is_admin, .. } = origin;
-    // Force a new backend listing, or the drone would get spawns before it learns which ports to avoid.
+    // Make the drone list its backends again. That delays its spawns until it knows which ports to avoid.
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
-    // Use at least the minimum format level, as this replica may not have applied the cluster's first entry.
+    // Until it applies the cluster's first entry, a replica may read a format level below the minimum.
     let format_level = app.store.local().view.format_level()?.max(FORMAT_LEVEL_MIN);
     let condition = Condition::new(handshake.condition.clone());
     // Redirect the drone at once if this replica lags, instead of letting the registration time out.
@@ -209,7 +209,7 @@ pub async fn register(
         outbox: DroneOutbox::new(out.clone(), parts),
     };
     let mut addresses = addresses_of.map(|cluster| app.addresses.subscribe(cluster));
-    // Send the cluster's addresses first, since no backend may start without them.
+    // Send the cluster's machine and proxy IPs first, since no isolated backend may start without them.
     if let Some(addresses) = &mut addresses {
         let first = tokio::time::timeout(BEHIND_MAX, addresses.next()).await;
         drone.send(
@@ -248,8 +248,8 @@ async fn propose(
         digest: if handshake.own_leases { handshake.backends_digest } else { None },
         condition: handshake.condition.unwrap_or_default(),
     };
-    // Never retry a registration. A late duplicate could revive this session after a newer process has
-    // registered, and its stale reports could then free the key of a running backend.
+    // Never retry a registration. A late duplicate could make this session current again after a newer drone
+    // process has registered. Stale reports from this session could then free a running backend's key.
     let propose =
         |register| app.proposals.proposer.propose(Command::RegisterDrone(register), None, remaining(end));
     let check_owner = |register: &RegisterDrone| match is_owned_elsewhere(&app.store.local().view, register)?
@@ -257,11 +257,11 @@ async fn propose(
         true => Err(End::name_taken(OWNED_ELSEWHERE)),
         false => Ok(()),
     };
-    // Check the name's owner in the local state only. A linearizable read could exceed the deadline.
+    // Refuse a name that another data directory owns. Read locally: a linearizable read could time out.
     check_owner(&register)?;
     let mut answer = propose(register.clone()).await.map_err(End::try_other_controller)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
-        // Apply the log up to the refusal first, or a stale record could give away a live drone's name.
+        // Catch up to the entry that refused the name. A stale record could let us evict a live drone.
         app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::try_other_controller)?;
         check_owner(&register)?;
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();

@@ -152,7 +152,8 @@ async fn propose(app: App, drone_id: DroneId, session: String, batch: Vec<Backen
     Proposed { batch, answer }
 }
 
-/// Returns true if a report was already delayed by the drone, frees a key, or has a subscriber waiting.
+/// Returns true if `batch` should be proposed without waiting for more: the drone has already delayed a
+/// report, a backend has terminated (which frees its key), or a task is waiting for a backend's state.
 fn is_urgent(wakeups: &Wakeups, batch: &[BackendReport]) -> bool {
     batch.iter().any(|BackendReport { event, held_ms, .. }| {
         *held_ms > 0

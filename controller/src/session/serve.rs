@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tracing::Instrument;
 use tracing::field::Empty;
 
-/// Serves a drone until its session ends. The `early_bytes` limit is lifted once the drone is registered.
+/// Serves a drone until its session ends. `early_bytes` caps the bytes read until the drone has registered.
 pub async fn serve(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
     // Use an error-level span, so that log lines of every level name the drone.
     let span = tracing::error_span!("drone", cluster = origin.cluster, name = Empty, drone_id = Empty);

@@ -48,7 +48,8 @@ static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Minimum ticks of silence before a drone counts as gone, so that a stall of this controller does not count.
 const SILENT_TICKS_MIN: u32 = 4;
-/// Minimum ticks, counting the initial one, that a new session delays large spawns to let renewals go first.
+/// A new session holds back large spawns for at least this many ticks (one is immediate), so that the
+/// responses to its first renewals go first.
 const FIRST_RENEWAL_TICKS: u64 = 3;
 /// How long proposals may keep failing without a leader before the drone is sent to another controller.
 const FAILING_MAX: Duration = Duration::from_secs(1);
@@ -61,8 +62,8 @@ const LAST_FRAMES_MAX: usize = 16_384;
 /// Maximum frames read in one turn of the loop, before their work is started.
 const FRAMES_PER_TURN_MAX: usize = 256;
 
-// Check that an outbox that has just become busy still has room for the responses to all proposals in flight
-// and for one pass of new and resent actions. A busy session starts no other work.
+// A session starts no more work once its outbox holds `BUSY_MESSAGES`. Check that the outbox can then still
+// take the responses to all proposals in flight, and one pass of new and resent actions.
 const _: () = assert!(
     BUSY_MESSAGES
         + renewals::IN_FLIGHT_MAX * RENEWALS_PER_ENTRY_MAX
@@ -377,7 +378,8 @@ impl Session {
         Ok(())
     }
 
-    /// Starts proposing acknowledgements, reports and notices. If the session `has_ended`, they are urgent.
+    /// Proposes the drone's acknowledgements, state reports and activity or shutdown notices. If the session
+    /// `has_ended`, the acknowledgements do not wait to be batched with other proposals.
     fn begin_recording(&mut self, has_ended: bool) -> Result<(), End> {
         // Queue the acknowledgements first, so that they share a log entry with any urgent report below.
         if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {

@@ -306,7 +306,6 @@ pub struct Settings {
     /// Settings of this controller's replica of the built-in store, if it keeps one.
     pub files: Option<ReplicaSettings>,
     pub listen: SocketAddr,
-    /// The address that serves only `/pub`.
     pub pub_listen: Option<SocketAddr>,
     /// The URL at which clients and drones reach this controller, without a trailing slash.
     pub advertise_url: String,

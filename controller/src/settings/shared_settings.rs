@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The cluster's domains and stores, from the shared settings. The default value has no domain aliases.
+/// The cluster's domains and file store URLs, from the shared settings. The default value has no domains.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNames {
     pub version: SettingsVersion,
@@ -71,8 +71,8 @@ pub fn connect_origin(cluster: &str, subdomain: Option<&str>) -> String {
     }
 }
 
-/// Reads the settings in `dir`, and returns them with a task that polls for changes. An unusable directory is
-/// ignored, since the machine's own checks report it.
+/// Reads the settings in `dir`, and returns them with a task that polls for changes. Unreadable or invalid
+/// settings are silently skipped, since other checks on this machine report them.
 pub fn follow(dir: Option<PathBuf>) -> (watch::Receiver<ClusterNames>, impl Future<Output = ()>) {
     let (sender, receiver) = watch::channel(ClusterNames::default());
     let mut last_settings = None;

@@ -104,8 +104,8 @@ pub struct Placer<'a, R: ReadState, F> {
 }
 
 impl<R: ReadState, F: Fn(DroneId) -> bool> Placer<'_, R, F> {
-    /// Chooses the template version and the drones for starting a free key. Prefers a version on trial,
-    /// provided that a drone can run it now, or will once the final save of the key's files is done.
+    /// Chooses the template version and the drones for starting a free key. Prefers a new version that awaits
+    /// its test run (trial), if a drone can run it now, or can once the last holder's files are saved.
     pub fn place(
         &self,
         key: &KeyConfig,
@@ -207,7 +207,7 @@ pub struct StartLoop {
 }
 
 /// Returns the starts of one pass. Templates, and each template's namespaces, take turns at random, so that
-/// none starves another. Keys that an operator keeps come before keys with due alarms.
+/// none starves another. Keys that an operator has set to keep running come before keys with due alarms.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
@@ -248,8 +248,8 @@ pub fn due_starts<R: ReadState>(
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
             if placed.shortage.is_some() && view.trial(&template)?.is_none() {
-                // This version may not use the key's files. Propose the start anyway: the state machine then
-                // makes the key wait for the template's next version.
+                // This template version may not use the key's saved files. Propose the start anyway, so that
+                // the state machine makes the key wait for the template's next version.
                 if matches!(placed.shortage, Some(Shortage::FilesNotAsked | Shortage::ForeignFiles)) {
                     starts.push(placed);
                     continue;
@@ -271,7 +271,7 @@ pub fn due_starts<R: ReadState>(
     Ok(starts)
 }
 
-/// Returns the commands that make current each template version that has passed its trial.
+/// Returns a command for each new template version that passed its test run (trial), to make it current.
 pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, StateError> {
     let mut passed = Vec::new();
     for (name, trial) in view.trials()? {
@@ -318,7 +318,7 @@ async fn keep_ringing(app: &App) -> ! {
 
 async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, StateError> {
     let local = app.store.local();
-    // Ignore failures, since the loop's next pass proposes to release the same template versions again.
+    // Make each template version that passed its test run current. The next pass retries any failure.
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0
         && (local.view.alarm_counts()?.rung == 0

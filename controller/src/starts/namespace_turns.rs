@@ -11,7 +11,6 @@ use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
 
-/// Maximum queue entries scanned per pass.
 const WALKED_MAX: usize = 4_096;
 const NAMESPACES_MAX: usize = 4_096;
 const KEYS_PER_NAMESPACE_MAX: usize = 8;

@@ -1,6 +1,6 @@
-//! The leader's loop for alarms that have ended and wait for a save of their backend's files.
+//! The leader's loop for alarms that a backend has finished, but whose file writes are not saved yet.
 //!
-//! The loop only proposes, and `apply` checks again whether the files count as lost.
+//! An alarm is set again if those writes are lost. The loop only proposes, and `apply` rechecks the loss.
 
 use crate::app::App;
 use crate::blocking::read_state;
@@ -31,7 +31,8 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Settlement {
     pub key: KeyConfig,
-    /// Set if a running backend must first save its files: its fencing token and the alarm end's log index.
+    /// Set if a running backend must first save its files. Holds the backend's fencing token, and the log
+    /// index at which it finished the alarm.
     pub save: Option<(FencingToken, u64)>,
 }
 
@@ -78,7 +79,8 @@ pub fn settlements<R: ReadState>(
 /// The keys whose saves are being waited for, as namespace and name.
 type Saving = Arc<parking_lot::Mutex<BTreeSet<(String, String)>>>;
 
-/// Settles unsaved alarms while this controller leads. A later scan retries any failure.
+/// While leader, drops finished alarms whose file writes are saved, and sets again those whose writes are
+/// lost. The next scan retries any failure.
 pub async fn keep_settling(app: App) {
     let mut cursor = Vec::new();
     let saving = Saving::default();

@@ -1,6 +1,6 @@
 //! A request-response loop over a WebSocket, for proxies and DNS servers.
 //!
-//! Plane's programs know only one URL, so a session lasts until this controller stops, and waits out outages.
+//! Plane's clients cannot switch controllers, so a session stays open even while the cluster is unavailable.
 //!
 //! Proxies send user input, such as tokens from URLs. So, as in Plane, an unreadable message is ignored and
 //! does not end the session that serves everyone else. Its content is never logged.

@@ -53,7 +53,6 @@ enum Notice {
     IdleSince(i64),
 }
 
-/// A notice that has been sent but not acknowledged.
 #[derive(Debug, Clone, Copy)]
 struct Sent {
     activity_id: i64,
@@ -77,7 +76,7 @@ struct Watched {
     /// The last busy or idle notice sent, with the id of the first message that carried it.
     said: Option<(i64, Notice)>,
     sent: Option<Sent>,
-    /// When a controller has asked to get the idle time again. It is sent after a fresh poll.
+    /// The time, set by a controller, after which the next poll makes the drone report the idle time again.
     ask_at_ms: Option<i64>,
 }
 

@@ -47,7 +47,6 @@ pub struct Admission {
     forget_at: Schedule<String>,
     /// The reason of each termination that was requested before its backend's spawn arrived.
     ended: Table<String, TerminationReason>,
-    /// When to forget each entry of `ended`.
     ended_until: Schedule<String>,
 }
 
