@@ -32,7 +32,7 @@ fn finding(what: &'static str, problem: Option<String>, good: &str) -> Finding {
     Finding { what, is_good: problem.is_none(), says: problem.unwrap_or_else(|| good.to_owned()) }
 }
 
-/// Tries to hide a temporary directory as a drone hides its data directory from backends.
+/// Tests, on a temporary directory, whether a drone here could hide its data directory from backends.
 pub(crate) fn probe_isolation() -> std::io::Result<()> {
     let hidden = std::env::temp_dir().join(format!("holdfast-check-{}", std::process::id()));
     let shown = hidden.join("shown");

@@ -35,7 +35,6 @@ use std::process::ExitCode;
 
 /// The first argument that selects the check. It is not in [`Config`], so no variable or file can set it.
 pub const CHECK_SETTINGS_ARGUMENT: &str = "--check-settings";
-/// The advice for a change that running backends would not survive.
 const DRAIN_FIRST: &str = "undo the change, or drain the drone first";
 
 /// Checks `flags`, the environment and the settings file, and prints each problem. Without `flags`, uses
@@ -80,7 +79,8 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
         None
     });
     let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
-    // Require the same cluster id only if backends run, since a drone kills them on joining another cluster.
+    // A drone that joins another cluster kills its backends. So if it has any, the controllers must belong to
+    // the cluster whose id is stored in the data directory.
     let cluster_id = if backends.is_empty() { None } else { read_cluster_id(&data_dir).ok().flatten() };
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),
@@ -118,7 +118,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
     problems
 }
 
-/// Returns an entry for each backend whose end is unacknowledged: its record, or `None` if undecodable.
+/// Reads the journals of backends whose end no controller has acknowledged. An undecodable one is `None`.
 fn journals(data_dir: &Path) -> Vec<Option<Record>> {
     let entries = std::fs::read_dir(data_dir.join("backends")).into_iter().flatten().flatten();
     entries
@@ -215,8 +215,8 @@ fn check_metrics(config: &Config, last: Option<&LastSettings>) -> Result<(), Str
     }
 }
 
-/// Checks that at least one controller accepts the drone. An outage fails the check too, since it looks the
-/// same as wrong URLs, and a restarted drone would have to discover the members anew.
+/// Checks that at least one `--controller` URL accepts the drone. An outage fails the check too: it looks the
+/// same as wrong URLs, and a restarted drone would need those URLs to find the cluster's members again.
 async fn check_controllers(config: &Config, name: &str, cluster_id: Option<&str>) -> Result<(), String> {
     let urls = config.access.authorise(config.controllers.clone()).map_err(|e| e.to_string())?;
     let tls = config.access.tls().map_err(|e| e.to_string())?;

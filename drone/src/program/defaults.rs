@@ -13,7 +13,6 @@ use nix::unistd::Uid;
 const ROOT: &str = "root";
 /// A root drone runs backends as the first of these users that the machine has.
 const USERS: [&str; 2] = ["holdfast-backend", "nobody"];
-/// The user of backends on a machine that has none of [`USERS`].
 const NOBODY_ID: &str = "65534";
 
 const CHOOSE_ISOLATION: &str = "this drone's backends are not isolated, and isolation, which is this version's \

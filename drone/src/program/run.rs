@@ -56,7 +56,6 @@ pub const SHARED_USER_LOSS: &str = "a backend can read and remove the drone's fi
  changed its environment is not found and keeps running past the key's expiry";
 pub const ENGINE_KILLS_LOSS: &str = "a container keeps running past its deadline, and its key goes to another backend, \
      while the engine is unresponsive";
-/// The number of data id digits in a generated drone name.
 const NAME_DIGITS: usize = 12;
 pub const EXIT_USAGE: u8 = 2;
 
@@ -68,7 +67,8 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
 }
 
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
-    // Validate only a new data directory: a used one may be full or read-only, yet have backends to adopt.
+    // Check that the data directory is usable only if it is new. One that was used before may be full or
+    // read-only, but the drone must still start and adopt the backends that run from it.
     if !config.data_dir.join("backends").exists() {
         check_directory(&config.data_dir, &[DirectoryUse::Drone])
             .map_err(|error| format!("--data-dir is not usable: {error}"))?;
@@ -80,7 +80,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         warn!("{choice}");
     }
     let (hides_data_dir, can_hide) = match config.runtime {
-        // A container cannot see the data directory anyway.
+        // The data directory needs no hiding from containers, which cannot see it.
         RuntimeKind::Docker => (false, false),
         RuntimeKind::Process => match probe(data_dir.path(), data_dir.backends().path()) {
             Ok(()) => (true, true),
@@ -90,7 +90,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
                 );
                 (false, false)
             }
-            // Start the drone anyway, since the running backends would die without lease renewals.
+            // Start despite the failure, since an earlier drone's backends would die without lease renewals.
             Err(e) if data_dir.backends().has_unfinished().unwrap_or(true) => {
                 warn!(
                     "backends cannot have mounts of their own ({e}): those of earlier drones run on, new ones are not started"
@@ -230,7 +230,6 @@ pub fn check_container_kills(config: &Config) -> Result<(), String> {
     ))
 }
 
-/// Looks up `--backend-user`, and checks that the drone can run backends as that user.
 pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String> {
     let user = config.backend_user.as_deref().map(Credentials::find).transpose();
     let user = user.map_err(|e| format!("--backend-user: {e}"))?;
@@ -281,7 +280,8 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
         Err(e) if config.runtime == RuntimeKind::Docker => {
             return Err(format!("--mount-base {}: {e}", given.display()));
         }
-        // A process drone starts even if `--mount-base` is unusable. The error takes the storage id's place.
+        // A drone with the process runtime starts even if `--mount-base` is unusable. Its label then holds
+        // the error instead of the id of the storage.
         Err(e) => (given.clone(), Err(e)),
     };
     if config.backend_user.is_some() && data_dir.starts_with(&base) {
@@ -319,8 +319,8 @@ async fn run_on(
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
     let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
-    // Scan for the previous drone's guards, so that a resent spawn starts no backend twice. Skip this if the
-    // data directory has a new id, since controllers resend spawns only to the old id.
+    // Scan for the previous drone's guards, so that a spawn that a controller resends starts no backend
+    // twice. Skip this if the data directory got its id just now, since no spawn is resent to a new id.
     if data_id != new_data_id {
         let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
         if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
@@ -378,7 +378,7 @@ async fn run_on(
             let docker = DockerConfig { isolation: for_new_backends, ..docker };
             let owner = Owner { cluster: identity.cluster.clone(), drone: identity.name.clone() };
             holdfast_logging::notify_started("waiting for the container engine");
-            // The session starts only after the engine is ready, so no backend is accepted meanwhile.
+            // Connect to the controllers only after this, so that no backend is accepted during the wait.
             Arc::new(DockerRuntime::start(data_dir.backends(), owner, docker).await?)
         }
     };
@@ -431,7 +431,8 @@ async fn run_on(
     };
     signals.abort();
     stop.cancel();
-    // Wait for the session to close, so the controllers notice, but only briefly: the next drone is waiting.
+    // Close the connection cleanly, so that the controllers notice that this drone has left. Wait only
+    // briefly, since the drone that replaces this one is waiting for it to exit.
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }

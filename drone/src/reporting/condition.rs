@@ -185,7 +185,7 @@ impl Checks {
     }
 }
 
-/// Writes and syncs a test file. Follows no symlink, and unlinks the file first in case the write hangs.
+/// Writes and syncs a test file, following no symlink. Unlinks it before writing, so a hang leaves no file.
 fn try_writing(path: &Path) -> io::Result<()> {
     let _ = fs::remove_file(path);
     let mut file = File::create_new(path)?;

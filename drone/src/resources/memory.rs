@@ -8,8 +8,8 @@ const AVAILABLE_PERCENT_MIN: u64 = 3;
 /// Memory pressure stalls count as a shortage only while less than this percentage of memory is available.
 /// With more available, the cause may be a single backend at its own memory limit.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
-/// Memory pressure threshold: the percentage of the last minute in which all tasks stalled on memory. The
-/// threshold is halved during a shortage.
+/// Memory pressure is high if all tasks were stalled on memory for more than this percentage of the last
+/// minute. Once memory counts as short, half of this percentage is enough (hysteresis).
 const STALLED_PERCENT_MAX: f64 = 40.0;
 
 /// The memory that backends share: the machine's, within the limits of some cgroups.

@@ -89,8 +89,8 @@ impl Ports {
         self.reuse_after = Duration::from_millis(lease.expiry_ms) + REPORT_TIME;
     }
 
-    /// Returns true if `port` has no backend, and has been free for both `within` and its own cooldown. If
-    /// `within` is zero, only checks that the port has no backend.
+    /// Returns true if no backend has `port`, and its last backend ended at least `within` ago and the port's
+    /// own cooldown is over. A `within` of zero skips both time checks.
     fn is_unused(&self, port: u16, within: Duration) -> bool {
         match self.owners.get(&port) {
             None => true,
@@ -139,7 +139,8 @@ impl Ports {
 
     /// Marks the port of an inherited backend as in use.
     pub fn keep(&mut self, address: SocketAddr) {
-        // Ignore a failed reservation: the exiting drone may still hold it, and the backend listens anyway.
+        // Ignore a failure to reserve the port against other drones: the previous drone may hold the
+        // reservation until it exits, and the backend already listens on the port.
         let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }
@@ -151,12 +152,14 @@ impl Ports {
     }
 
     /// Delays the reuse of a former backend's port, unless another backend has it. Never shortens a cooldown.
+    /// `own` is the lease of the backend's key, if that has a custom ttl.
     pub(crate) fn start_cooldown(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
         self.extend_cooldown(address.port(), rest);
     }
 
-    /// Starts the cooldown of ports that proxies may still route to, for backends unknown to this drone.
+    /// Delays the reuse of the ports to which, as the controllers report, proxies may still route. This
+    /// covers backends that this drone does not know, such as those of an earlier drone at its address.
     pub(crate) fn start_routed_cooldown(&mut self, RoutedPorts { ports, routed_ms }: RoutedPorts) {
         let rest = Duration::from_millis(routed_ms).saturating_add(REPORT_TIME);
         ports.into_iter().for_each(|port| self.extend_cooldown(port, rest));

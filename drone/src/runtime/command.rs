@@ -18,7 +18,6 @@ pub enum OutputPiece {
 pub struct CommandStreams {
     /// The command's output. A full channel blocks the command.
     pub output: mpsc::Sender<OutputPiece>,
-    /// The size of the command's terminal, if it has one.
     pub sizes: watch::Receiver<TerminalSize>,
 }
 

@@ -42,7 +42,6 @@ impl Drop for CommandLink {
 }
 
 impl CommandLink {
-    /// Connects to the guard's command socket in the backend's directory `dir`.
     pub async fn connect(dir: &File) -> io::Result<Self> {
         let stream = tokio::net::UnixStream::connect(path_in(dir, COMMAND_SOCKET)).await?.into_std()?;
         let reports = BufReader::new(tokio::net::UnixStream::from_std(stream.try_clone()?)?).lines();
@@ -121,8 +120,8 @@ impl AsyncWrite for CommandInput {
         let Self { to: Some(to), is_terminal, .. } = self.get_mut() else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        // Container engines leave `IUTF8` off, so set it whenever an erase key is typed. Setting it once is
-        // not enough, since a shell restores the modes that it found at startup.
+        // Set the terminal's `IUTF8` flag, which container engines leave off, so that backspace erases a
+        // whole UTF-8 character. Repeat at every erase key, since a shell restores the flags it started with.
         if *is_terminal && bytes.iter().any(|byte| terminal::ERASE_KEYS.contains(byte)) {
             terminal::erase_whole_characters(&*to);
         }

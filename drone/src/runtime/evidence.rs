@@ -26,7 +26,8 @@ pub(super) async fn note_container(dirs: &BackendsDir, backend: &str, id: &str) 
 pub(super) fn note_init(dirs: &BackendsDir, backend: &str, pid: i32) {
     let Ok(Some(init)) = processes::one(pid) else { return };
     let path = dirs.path().join(backend).join(INIT_NOTE);
-    // Write in the background, as the disk may hang. Without the file, a later drone merely waits longer.
+    // Write in the background, as the disk may hang. Without the file, a later drone that ends this backend
+    // merely waits longer, since it cannot tell the backend's init from those of other backends.
     spawn_blocking(move || std::fs::write(path, format!("{}\n{}", init.started, time_offsets()?)));
 }
 
@@ -55,7 +56,8 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
 /// to exit. The backend's guard is not covered, since its file lock shows whether it runs.
 pub(super) enum Suspects {
     All,
-    /// Only the PID namespace's init is waited for, since it exits last. Holds its start time, if recorded.
+    /// Selects the processes, unreadable in `/proc`, that may belong to an ending backend and so must exit
+    /// before it counts as gone. The backend's guard is left out, since its file lock shows whether it runs.
     Init(Option<u64>),
     /// No unreadable process is waited for: the backend is a container, whose processes are found by cgroup.
     None,

@@ -34,9 +34,7 @@ pub(super) struct Guard {
     /// The stream for updates, or `None` once the guard has stopped reading.
     pub(super) input: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     pub(super) output: Box<dyn AsyncBufRead + Send + Unpin>,
-    /// The first line to send, which arms the guard.
     pub(super) arm_line: Vec<u8>,
-    /// The backend's port, if the backend is isolated.
     pub(super) isolated_port: Option<u16>,
 }
 
@@ -62,7 +60,7 @@ impl Guard {
         // SAFETY: `exec` makes only system calls.
         let known = family.spawn(|| unsafe { vfork::spawn(streams, kept, exec) })?;
         Ok(Self {
-            // If no pidfd can be opened, returning drops `input`, which makes the guard exit.
+            // If no pidfd can be opened, the early return closes the guard's stdin, which makes it exit.
             process: ProcessHandle::new(known.pid)?,
             known: Some(known),
             input: Some(Box::new(input)),

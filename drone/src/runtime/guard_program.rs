@@ -30,7 +30,7 @@ static FOUND: OnceLock<GuardProgram> = OnceLock::new();
 /// The guard binary, kept open so that an upgrade of the file does not change which guard this drone starts.
 pub(crate) struct GuardProgram {
     file: File,
-    /// A path to `file` that is valid in this process and its forks.
+    /// The `/proc/self/fd` path of `file`, which is valid in this process and its forks.
     path: CString,
     /// The file's size, mtime, owner and mode when its version was checked.
     stamp: Stamp,
@@ -74,7 +74,8 @@ fn version_of(path: &str) -> io::Result<Vec<u8>> {
 }
 
 impl GuardProgram {
-    /// Finds the guard binary. Call once, before the drone locks its memory or starts reaping orphans.
+    /// Finds the guard binary, and checks its version in a child process. Call once, before the drone locks
+    /// its memory (the lock must cover the binary's mapping) and before it starts reaping unknown children.
     pub(crate) fn find() {
         match Self::open() {
             Ok(program) => {

@@ -56,7 +56,6 @@ impl Drop for KnownGuard {
 }
 
 impl ChildRegistry {
-    /// Records the children that this process already has.
     pub(super) fn new() -> io::Result<Self> {
         let own_pid = Pid::this().as_raw();
         let children =
@@ -78,20 +77,22 @@ impl ChildRegistry {
         Ok(KnownGuard { pid, started })
     }
 
-    /// Reaps the exited processes of dead guards. After an error they are reaped by the next call.
+    /// Reaps the zombies that the drone has inherited from dead guards. After an error, the next call does.
     pub(super) fn reap(&self) {
         let left = processes::all().and_then(|all| self.left(&all)).unwrap_or_default();
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes whose `HOLDFAST_BACKEND_DIR` is `mark`, and orphans without a backend, unless they
-    /// started before `since`. Returns true if it found any. After an error, some may still run.
+    /// Kills the processes whose `HOLDFAST_BACKEND_DIR` is `mark`, and those left by dead guards in which
+    /// that variable names no backend of this drone. Spares processes known to have started before `since`.
+    /// Returns true if it found any to kill. After an error, some may still run.
     pub(super) fn hunt(&self, mark: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| processes::variable(pid, ENV_BACKEND_DIR), mark, since)? || found_hidden)
     }
 
-    /// Kills the leftover children that `/proc` hides, and returns true if there were any.
+    /// Kills the children that we inherited from dead guards and that `/proc` hides. Returns true if any
+    /// existed.
     fn end_hidden(&self) -> io::Result<bool> {
         if !prctl::get_child_subreaper()? {
             return Ok(false);
@@ -237,8 +238,8 @@ pub(super) async fn hunt_down(
     }
 }
 
-/// Returns true if `pid` is `backend`'s guard or a fork of it, such as the namespace's init. Checks the
-/// command line, and then that stderr is this drone's `guard.log`. An exiting process shows neither.
+/// Returns true if `pid` is `backend`'s guard or a fork of it, such as the PID namespace's init: it has the
+/// guard's command line, and this drone's `guard.log` as stderr. An exiting process matches neither test.
 fn is_of_guard(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<bool> {
     let command = [b"holdfast-drone\0guard\0", backend.as_bytes(), b"\0"].concat();
     if processes::read(pid, "cmdline")?.is_none_or(|found| found != command) {

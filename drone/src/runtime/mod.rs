@@ -54,7 +54,6 @@ pub struct BackendSpec {
     /// The secret that proxies and probes send to the backend in `x-verified-proxy-secret`.
     pub proxy_secret: Option<String>,
     pub address: SocketAddr,
-    /// The template's rules for outgoing connections, if any.
     pub egress: Option<Egress>,
     /// The settings of the key's files, if the backend needs them before it can start.
     pub files_config: Option<FilesConfig>,
@@ -79,7 +78,7 @@ impl std::fmt::Debug for BackendSpec {
 #[derive(Debug, Clone)]
 pub struct FilesDir {
     pub(crate) path: PathBuf,
-    /// The time of the save from which the key resumes, if its home drone was lost.
+    /// The time that the files date from, if a restore or the loss of the key's last drone rolled them back.
     pub(crate) as_of: Option<String>,
     /// The save that was downloaded into this directory, if no backend has used the directory since.
     pub(crate) downloaded: Option<Save>,
@@ -93,8 +92,8 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. For root,
-    /// changes only files just imported from an archive, since root may have set other owners on purpose.
+    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. If `user` is
+    /// root, changes only a fresh import of an archive, since a root backend may have set owners on purpose.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
@@ -104,7 +103,8 @@ impl FilesDir {
                 let give = if is_all { holdfast_files::hand_over_all } else { holdfast_files::hand_over };
                 give(&files.path, user.uid(), user.gid())
             });
-            // Unlock the working copy only now, so a save waits for the chown even after a cancelled start.
+            // Hold the working copy's lock until the chown is done. If the backend's start is cancelled, this
+            // thread runs on, and a save of the files must wait for it.
             drop(files);
             given
         });
@@ -113,7 +113,8 @@ impl FilesDir {
 }
 
 impl BackendSpec {
-    /// Returns Holdfast's variables for the backend, which override the user's. Omits the key's namespace.
+    /// Returns the environment variables that Holdfast sets for the backend, which override the user's.
+    /// `SESSION_BACKEND_KEY` holds the key's name without its namespace.
     pub fn session_env(&self) -> Vec<(String, String)> {
         let mut env = vec![
             ("HOST".to_owned(), own_ip(self.address.ip()).to_string()),
@@ -187,7 +188,8 @@ pub trait Runtime: Runner {
     /// Streams the last `lines` lines of a backend's output, and with `follow` the rest until it ends.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
 
-    /// Starts a command in a running backend. Waits until it exists, so that pausing the backend pauses it.
+    /// Starts a command in a running backend. Resolves once the command's process exists, so that freezing
+    /// the backend's processes afterwards also freezes the command.
     fn exec(
         &self,
         backend: &str,

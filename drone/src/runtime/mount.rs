@@ -93,8 +93,8 @@ pub(super) async fn directory(
 /// Resolves the symlinks in `--mount-base`, and revokes the permissions of the user `kept_out` on it. Fails
 /// if it contains `drones_own`, the data directory.
 ///
-/// A mount hides the base from running backends, but stops covering it once the base is replaced or mounted
-/// again. The revoked permissions still keep them out then.
+/// Running backends cannot see the base, because another mount covers it. If the base is replaced or mounted
+/// again, that cover is lost, and only the revoked permissions keep them out.
 pub(super) async fn resolve_base(
     base: &Path,
     drones_own: &Path,
@@ -147,7 +147,6 @@ async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     tokio::time::timeout(WAIT_MAX, done).await.map_err(hangs)?
 }
 
-/// Returns the path components from the base to the mounted directory.
 fn names(mount: &MountField, key: &KeyConfig) -> Result<Option<Vec<String>>, FieldError> {
     let mut names = Vec::new();
     if !key.namespace.is_empty() {

@@ -15,7 +15,6 @@ use tar::{Builder, EntryType, Header};
 
 /// The home directories in `/etc/passwd` that mean "no home".
 const NO_HOMES: [&str; 4] = ["", "/", "/nonexistent", "/dev/null"];
-/// The home that is created for a user without one.
 const HOME: &str = "/home/backend";
 /// Capacity of the account cache. An entry takes at most 2 MiB, and usually 2 KiB.
 const IMAGES_MAX: usize = 64;

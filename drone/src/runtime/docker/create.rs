@@ -41,7 +41,7 @@ const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
 const LOG_FILES_MAX: u64 = 2;
-/// A container's log may use `--output-bytes-max` divided by this, the container limit of a network bridge.
+/// Divides `--output-bytes-max` into one log budget per container. A bridge has at most this many containers.
 const LOG_SHARES: u64 = 1_024;
 const LOG_BYTES_MIN: u64 = 16 * 1024;
 /// Size of the engine's log buffer. When it is full, output is dropped instead of blocking the container.
@@ -84,7 +84,8 @@ pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
 }
 
-/// Checks that the engine will enforce the disk limit and has the network, creating the isolated one.
+/// Checks that the engine will enforce the container's disk limit, and that the container's network exists.
+/// With `isolate`, creates the network of `--isolate-containers` if it is missing.
 pub(super) async fn check_engine(
     docker: &Docker,
     fields: &ContainerFields,
@@ -164,7 +165,6 @@ pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(
     ask(&format!("pull image {image}"), PULL_MAX, pull).await
 }
 
-/// Returns the settings that the drone's flags give to all its containers.
 pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerCreateBody {
     let list = |item: &str| Some(vec![item.to_owned()]);
     let mut host = HostConfig {
@@ -276,7 +276,7 @@ pub(super) async fn container(
     if is_isolated || fields.limits != Limits::default() {
         let inspected = ask("inspect the container", ENGINE_MAX, docker.inspect_container(&created.id, None));
         let applied = inspected.await?.host_config.unwrap_or_default();
-        // Check that the engine applied the limits. If not, a later sweep removes the unstarted container.
+        // Fail if the engine dropped a limit. A later sweep then removes the container, which never started.
         enforcement::check(&asked, &applied, is_isolated, machine_has_swap())?;
     }
     Ok(created.id)

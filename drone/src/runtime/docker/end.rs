@@ -13,7 +13,6 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 const INSPECT_MAX: Duration = Duration::from_secs(2);
-/// Timeout for one attempt to kill or remove a container.
 const REMOVE_MAX: Duration = Duration::from_secs(10);
 const REMOVE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -68,8 +67,8 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
     }
 }
 
-/// Asks the engine whether a container is running. If the engine does not respond, returns true unless this
-/// drone can see the engine's processes, and so would have seen the container's.
+/// Returns true if the engine reports the container as running. If the engine does not respond, returns false
+/// only if its processes are visible here, since a scan would then have found the container's.
 async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     let says_running = match engine.client() {
         None => None,

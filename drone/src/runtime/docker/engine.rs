@@ -48,7 +48,6 @@ impl Engine {
         self.access.borrow().client.clone()
     }
 
-    /// Waits until the engine has been reached, and returns the client.
     pub(super) async fn reached(&self) -> Docker {
         self.wait_for(|access| access.client.clone()).await
     }

@@ -30,7 +30,6 @@ pub(super) struct ExecStream {
 }
 
 impl ExecStream {
-    /// Asks the engine to start the exec instance `id`.
     pub async fn start(mut engine: UnixStream, id: &str, terminal: Option<TerminalSize>) -> io::Result<Self> {
         let size = terminal.map(|size| [size.rows, size.columns]);
         let body = json!({"Detach": false, "Tty": terminal.is_some(), "ConsoleSize": size}).to_string();

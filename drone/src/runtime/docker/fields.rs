@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 /// The limits that this drone applies. A stored template or a newer controller may name others.
 const LIMIT_NAMES: [&str; 5] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "memory_limit_bytes", "disk_limit_bytes"];
-/// The kernel's default period of a CPU quota.
 const CPU_PERIOD_US_DEFAULT: i64 = 100_000;
 /// The CPU quota periods that the kernel accepts.
 const CPU_PERIOD_US: std::ops::RangeInclusive<i64> = 1_000..=1_000_000;
@@ -72,7 +71,6 @@ impl ContainerFields {
         self.mount.check_is_flat()
     }
 
-    /// Rejects the fields that would bypass `--isolate-backends`.
     pub(super) fn check_stays_isolated(&self) -> Result<(), FieldError> {
         if self.network.is_some() {
             let problem = "must be omitted, because this drone runs with --isolate-backends: name what the \

@@ -32,8 +32,8 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Enables `docker cp` by recreating a mount source that was removed to keep the container from restarting.
-/// Only on Docker, where a missing device blocks restarts instead. Other engines have no such substitute.
+/// Recreates the source of the permit's mount, which was removed to block restarts, since `docker cp` fails
+/// without it. Does so only on Docker, the only engine where a missing device file blocks restarts instead.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {

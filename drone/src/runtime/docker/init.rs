@@ -6,7 +6,7 @@ use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::InspectImageOptions;
 
-/// Returns true if the image's command only idles, as a workspace's does, and the engine has an init.
+/// Returns true if the image's command is just `sleep` or `tail -f /dev/null` and the engine has an init.
 pub(super) async fn is_needed(docker: &Docker, image: &str) -> Result<bool, EngineError> {
     let config = docker.inspect_image(image, None::<InspectImageOptions>).await?.config.unwrap_or_default();
     let command: Vec<String> = config.entrypoint.into_iter().chain(config.cmd).flatten().collect();

@@ -17,7 +17,6 @@ const RESOLV_CONF: &str = "resolv.conf";
 /// A tmpfs gets one inode per this many bytes, since even an empty file takes memory.
 const BYTES_PER_INODE: u64 = 4096;
 
-/// Waits until the engine has been reached, and fails unless it is Docker.
 pub(super) async fn require_docker(engine: &Engine) -> io::Result<()> {
     if engine.is_docker().await {
         return Ok(());

@@ -38,7 +38,8 @@ pub(super) async fn ensure(docker: &Docker, trunk: &Trunk) -> Result<(), EngineE
         } else if name == trunk.parent {
             remove(docker, &id).await.or_else(|e| if is_not_found(&e) { Ok(()) } else { Err(e) })?;
         } else {
-            // Remove other stale networks, whose subnet may overlap ours. Those with containers stay.
+            // This network's parent link is gone or was replaced, and its subnet may overlap ours, so remove
+            // it. Ignore errors: the engine keeps a network that still has containers.
             let _ = docker.remove_network(&id).await;
         }
     }

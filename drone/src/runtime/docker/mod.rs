@@ -106,7 +106,7 @@ pub struct DockerRuntime {
     engine: Engine,
     config: DockerConfig,
     owner: Owner,
-    /// Reaps the watchdog that a killed guard leaves to this process.
+    /// Reaps watchdogs: helper processes that kill a container if its guard dies, and that we then inherit.
     family: ChildRegistry,
     stats_permits: Arc<Semaphore>,
     /// The backends that a task of this drone supervises.

@@ -11,7 +11,8 @@ use std::collections::HashMap;
 use tokio::sync::Mutex;
 
 pub(super) const ISOLATED: &str = "holdfast-isolated";
-/// Fixes the bridge's name, for operators' firewall rules and so that old engines cannot create it twice.
+/// Gives the bridge a constant interface name, which operators' firewall rules can refer to. The name also
+/// keeps an old engine from creating the network twice.
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "holdfast0");
 const NO_PEERS: (&str, &str) = ("com.docker.network.bridge.enable_icc", "false");
 const MTU: &str = "com.docker.network.driver.mtu";

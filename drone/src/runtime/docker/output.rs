@@ -8,7 +8,6 @@ use futures::StreamExt;
 use std::io;
 use tokio::sync::mpsc;
 
-/// Streams a container's output, like [`crate::logs::output_reader::read`].
 pub(super) fn read(engine: Engine, container: String, lines: usize, follow: bool) -> Output {
     let (sender, output) = mpsc::channel(1);
     tokio::spawn(async move {

@@ -29,7 +29,8 @@ struct OwnContainer {
     dir: Option<PathBuf>,
     /// The creation time, in Unix seconds.
     created: i64,
-    /// When the backend's end was acknowledged: its directory's mtime, or `None` if the directory is gone.
+    /// The mtime of the backend's directory, or `None` if that is gone. It stands for the time at which the
+    /// controllers acknowledged the backend's end.
     settled: Option<SystemTime>,
     state: State,
     /// A task of this drone supervises the container.
@@ -82,7 +83,8 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     if runtime.config.prune_after.is_some() {
         runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
     }
-    // Skip, until the next sweep, any container that had a supervising task before or after `list_own`.
+    // A backend's supervising task may start or end during `list_own`, so read the supervised backends both
+    // before and after it. Their containers are skipped until the next sweep.
     let watched_after = runtime.watched();
     let mut seen = describe_all(runtime, list).await?;
     for container in &mut seen {
@@ -139,7 +141,8 @@ async fn carry_out(
 /// Kills and removes every container of `backend`, whose guard has exited.
 pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Result<(), EndError> {
     let list = list_own(runtime).await?;
-    // If this data directory is a copy, spare a container that is still guarded in the original.
+    // This data directory may be a copy of another drone's. Spare a container whose guard is alive and holds
+    // its lock in that other directory.
     let own_dir = runtime.dirs.path().join(backend);
     let is_left = |seen: &OwnContainer| {
         seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir))

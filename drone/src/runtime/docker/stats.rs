@@ -12,7 +12,6 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(30);
-/// Delay from a container's start to its first report of resource usage.
 const METRICS_FIRST: Duration = Duration::from_secs(5);
 /// Limit on concurrent statistics requests, over all containers.
 pub(super) const REQUESTS_MAX: usize = 4;
