@@ -50,8 +50,8 @@
 //!    [`ClientError::OutcomeUnknown`]. Only a definite answer to a later attempt settles an unknown outcome.
 //! 2. Every request can be retried safely. A `connect` without a key, a lock acquisition, and the changes in
 //!    `templates` send the same id in every attempt: the caller's `Idempotency-Key` or a random one. Other
-//!    requests are idempotent. The exceptions are in `files`: a restore, a deletion, the start of an import
-//!    and a take-over are not retried after an attempt that may have taken effect.
+//!    requests are idempotent. The exceptions, not retried after an attempt that may have taken effect, are
+//!    `exec` and, in `files`, a restore, copy, deletion, take-over, import's start and checkpoint's removal.
 //! 3. Retries are bounded: no attempt begins after the deadline of [`RequestOptions`] or the end of a longer
 //!    wait, and each attempt has a timeout. An attempt at a frozen or partitioned controller is abandoned
 //!    after about a second, if another controller is healthy.
