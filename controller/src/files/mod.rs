@@ -4,7 +4,7 @@
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
 //!   drone ◀──job──── jobs ◀── replace ◀── an operator's request
 //!   drone ◀──job──── jobs ◀── restart, fork ◀── an operator, or a token that `checkpoints` allows
-//!   drone ◀──job──── jobs ◀── undo ◀── a trial that never became ready
+//!   drone ◀──job──── jobs ◀── undo ◀── a new template version that never became ready
 //!   drone ◀──job──── writes ◀── a proxy whose response waits for a save
 //!   queries, replace, moves ──▶ confirmed ──▶ the controllers' replicas, and then the log
 //! ```

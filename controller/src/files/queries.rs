@@ -43,7 +43,7 @@ pub struct QueryingDrone {
     pub data_id: String,
     pub store: String,
     pub is_admin: bool,
-    /// Whether the drone has a job in progress that [calls for](calls_for) the query.
+    /// Whether the drone is running an administrator's job that needs this query (see [`calls_for`]).
     pub has_job: bool,
 }
 
@@ -106,7 +106,8 @@ impl QueryingDrone {
         self.with_store(verdict, keys).await.map_err(failed)
     }
 
-    /// Claims the file store for this cluster. An `epoch` above 1 needs an administrator's take-over job.
+    /// Records this cluster as the owner of the drone's file store. An `epoch` above 1 means that the store
+    /// had an owner before, and is accepted only during an administrator's `holdfast files take-over`.
     async fn own(&self, epoch: u64) -> Result<(), FilesFailure> {
         let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
         if point.view.owned_files_store(&self.store).map_err(failed)?.is_some_and(|it| it.epoch == epoch) {
@@ -127,7 +128,8 @@ impl QueryingDrone {
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
-        // Refuse to open a key's files in a store that the cluster has left, which a drone may briefly use.
+        // Refuse to open a key's files in a store that `holdfast files move` has replaced. A drone may
+        // briefly keep using the old store.
         if matches!(change, FilesChange::Open { .. })
             && self.app.names.borrow().former_stores.contains(&self.store)
         {
@@ -135,8 +137,8 @@ impl QueryingDrone {
                 "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
             return Err(FilesFailure::Refused(why.to_owned()));
         }
-        // Refuse changes to a template's code, which is stored like a key's files. Otherwise, after a store
-        // take-over, any drone could open the code and be recorded as the drone that has its working copy.
+        // Refuse changes to a template's code, which is stored like a key's files. Otherwise, once the store
+        // has a new owner, any drone could open the code and be recorded as having its working copy.
         if key.namespace == CODE_NAMESPACE
             && !matches!(change, FilesChange::Collected { .. } | FilesChange::Replace { .. })
         {
@@ -256,8 +258,8 @@ impl QueryingDrone {
                 "resuming a key without its unsaved files: their drone is lost"
             );
         }
-        // The reply includes the store's epoch from the local state. If that may be stale, first wait until
-        // this replica has applied the proposed change.
+        // The caller reads the store's ownership epoch for its reply from the local state. If that may be
+        // stale, first wait until this replica has applied the proposed change.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
         if verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
             self.apply(answer.index).await?;

@@ -220,8 +220,8 @@ pub async fn commit(
     }
 }
 
-/// Records that the cluster, having taken `store` over, waits for the drones with data ids `awaited` to
-/// upload their unsaved files. Ids recorded earlier are kept only if they still belong to a drone.
+/// Records that this cluster, as the new owner of `store`, waits for unsaved files from the drone data
+/// directories with the ids `awaited`. It keeps waiting for earlier ids only if a drone still has them.
 pub async fn await_files(
     app: &App,
     store: &str,

@@ -1,7 +1,7 @@
-//! Restores a running key's files. Starts are paused from before the termination until the commit, or until
-//! a caller that uploads the save has the key's lock.
+//! Restores a running key's files. New backends of the key are blocked from before the old one is terminated
+//! until the restore commits or, if the caller uploads the save itself, until the caller has locked the key.
 //!
-//! The pause of starts is replicated, and expires unless this task renews it, so a crash blocks nothing.
+//! This block (the "pause") is replicated, and expires unless renewed, so a crash cannot make it permanent.
 
 use super::checkpoints::{check_template, propose};
 use super::choice::SaveChoice;
@@ -107,7 +107,8 @@ async fn while_paused<T>(
     let renewals = async {
         loop {
             sleep(RENEW_INTERVAL).await;
-            // Ignore a failed renewal: if the pause of starts has ended, commands that need it are refused.
+            // Ignore a failure: if the block on the key's starts expires, commands that rely on it are
+            // refused.
             let _ = propose(app, key, store, CheckpointAction::RenewPause(token)).await;
         }
     };
@@ -122,7 +123,7 @@ async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
     let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
 }
 
-/// Stops the key's backend, but aborts if the client disconnects, so the key is not left locked and stopped.
+/// Stops the key's backend. Aborts if the client disconnects, so that the key is not then locked for nobody.
 async fn stop_for_caller(
     app: &App,
     caller: &Caller,

@@ -21,7 +21,8 @@ const COUNTED_MAX: usize = 50_000;
 /// Advice for a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
 
-/// Returns the fencing token of the key's holder or, for a free key, of a pending restore of its files.
+/// Returns the fencing token of the key's holder. For a free key, returns the token reserved for restoring
+/// its files to an earlier save, if such a restore is pending.
 pub fn held_by<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -78,7 +79,8 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    // Also consider a save adopted in a store take-over: `record` shows it only after the key's next start.
+    // Also consider the save found when this cluster took ownership of the store, as after a restore.
+    // `record` shows that save only after the key's next start.
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
@@ -137,7 +139,7 @@ pub fn unclaimed_message(store: &str) -> String {
     )
 }
 
-/// Returns why the key's files would block a start with its last backend's settings, if they would.
+/// Returns why the key cannot start now because of its files, if so. Assumes its last backend's settings.
 pub fn why_unavailable<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -227,8 +229,8 @@ pub fn store_drones<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<DroneRo
     Ok(found)
 }
 
-/// Returns the data ids of the drones that use `store` and are not declared lost: after a take-over, these
-/// may have unsaved files. Returns fewer than [`FILES_AWAITED_MAX`], so that the caller can add one.
+/// Returns the data directory ids of `store`'s drones that are not declared lost. A new owner of the store
+/// waits for their unsaved files. Returns fewer than [`FILES_AWAITED_MAX`], so a caller can add one more.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
     view.each_recent_drone(0, |_, drone| {

@@ -24,17 +24,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// How long one request waits for the take-over, which continues in the background.
+/// How long a request waits for the background task that takes ownership of the store, or prepares to.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-/// How long preparing a take-over waits for one drone to upload its files, in case its disk hangs.
+/// How long to wait for one drone to upload the files that the built-in store lacks, in case its disk hangs.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Starts or joins the task that takes over the built-in store. Fails with `ChangeInProgress` on a timeout.
+/// Makes this cluster the owner of the built-in store, in a background task that concurrent callers share.
+/// Fails with `ChangeInProgress` if the task does not finish in time.
 pub async fn take_over(app: &App, accepts_loss: bool) -> Result<(), Failure> {
     begin_or_join(app, &app.take_over, |progress| run(app.clone(), accepts_loss, progress).boxed()).await
 }
 
-/// Gathers each key's newest save, and reports what a store take-over would lose. Times out like `take_over`.
+/// Gathers each key's newest save, and reports what would be lost if this cluster took ownership of the
+/// built-in store. On a timeout, fails with `ChangeInProgress` while the work continues.
 pub async fn prepare(app: &App) -> Result<TakeOverPlan, Failure> {
     begin_or_join(app, &app.take_over_plan, |progress| plan(app.clone(), progress).boxed()).await
 }
@@ -100,7 +102,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     let view = app.read(Consistency::Linearizable).await?.view;
     let epoch = match claimed {
         Ok(epoch) => epoch,
-        // Another controller ran the take-over concurrently, and finished first.
+        // Another controller concurrently made this cluster the store's owner, and finished first.
         Err(_) if view.owned_files_store(CLUSTER_STORE)?.is_some() => return Ok(()),
         Err(TakeOverError::WouldLose(why)) => return Err(Failure::new(ApiErrorKind::ChangeUnsafe, why)),
         Err(TakeOverError::Failed(error)) => return Err(Failure::files_unavailable(error.to_string())),
@@ -108,7 +110,8 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// Advances the `recorded` ownership epoch if the built-in store's is later, as after an interrupted move.
+/// Records the ownership epoch that the built-in store holds for this cluster, if it is later than the
+/// `recorded` one in the replicated state. An interrupted `holdfast files move` can leave them different.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

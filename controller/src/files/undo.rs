@@ -17,10 +17,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const POLL: Duration = Duration::from_millis(200);
-/// Delay after a failed restore.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Runs the rollbacks that are due while this controller is the leader.
+/// While this controller leads, rolls back the files of keys whose new template version never became ready.
 pub async fn undo_trials(app: App) {
     let mut next_row = Vec::new();
     while app.until_leader().await {

@@ -1,7 +1,7 @@
 //! Tells a proxy whether a backend's writes are saved, so that it may acknowledge them.
 //!
-//! A lagging replica never wrongly answers "saved". That answer requires either a record that says
-//! [`Writes::Saved`], which is final, or a save whose fencing token the Raft log has accepted.
+//! Stale state never causes a wrong "saved". That answer needs either the status [`Writes::Saved`], which is
+//! final, or a drone's report of a save whose fencing token the Raft log has accepted.
 
 use super::status::held_by;
 use crate::app::App;

@@ -18,7 +18,6 @@ use tokio::sync::{Notify, watch};
 
 /// How often an unchanged list of proxies is recorded again, so that it does not expire.
 const RECORD_EVERY: Duration = Duration::from_millis(PROXIES_KEEP_MS / 3);
-/// Maximum problems kept from a proxy's certificate report.
 const PROBLEMS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Default)]
@@ -52,7 +51,6 @@ struct List {
 struct ListedProxy {
     proxy: ConnectedProxy,
     sighting: ProxySighting,
-    /// The delivery failures that the proxy last reported.
     undelivered: Vec<DeliveryFailure>,
     certificates: watch::Receiver<ProxyCertificates>,
 }

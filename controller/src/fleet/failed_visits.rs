@@ -70,7 +70,6 @@ pub struct TemplateVisits {
     pub served: usize,
 }
 
-/// A follower's measurement of the leader's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LeaderClockRate {
     pub follower: u64,

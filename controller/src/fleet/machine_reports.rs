@@ -5,7 +5,6 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Minimum time between two reports of a machine.
 const REPORT_MS_MIN: u64 = 3_000;
 /// Report interval per machine in the cluster. Scaling it keeps the total near 30 reports a second at most.
 const REPORT_MS_PER_MACHINE: u64 = 30;

@@ -23,7 +23,6 @@ pub struct ProxySighting {
     pub interfaces: BTreeSet<IpAddr>,
 }
 
-/// The addresses of this controller's machine.
 pub struct OwnMachine {
     pub interfaces: BTreeSet<IpAddr>,
     /// The address at which the other members reach this controller.

@@ -11,7 +11,7 @@ pub fn judge(status: &FilesStatus, may_see_keys: bool) -> Health {
     let voters = status.controllers.iter().filter(|copy| copy.voter).count();
     let copies = format!("{} {}", status.copies, if status.copies == 1 { "copy" } else { "copies" });
     let mut problems = Vec::new();
-    // Check only voters. A learner whose promotion waits for saved files gets a `MemberProblem` instead.
+    // Check only voters. A learner that lacks saves cannot be promoted, which `MemberProblem` reports.
     for copy in status.controllers.iter().filter(|copy| copy.voter && !copy.complete) {
         let is_failing = copy.problem.is_some() || copy.damaged_objects > 0;
         let kind = if is_failing { Kind::FilesCopyFailing } else { Kind::FilesCopyBehind };

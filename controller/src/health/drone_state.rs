@@ -50,8 +50,8 @@ pub fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
 }
 
-/// Returns true while the drone is claiming a new file store for this cluster; uploads are refused until
-/// then. Returns false once the claim fails or times out, since keys without files need no store.
+/// Returns true while the drone is making this cluster the owner of a new file store, which uploads require.
+/// Returns false once that fails or times out, since the drone can still run keys without files.
 pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) -> bool {
     drone.scheduling().condition.files.as_ref().is_some_and(|files| {
         files.problem.is_none()

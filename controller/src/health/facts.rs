@@ -1,4 +1,4 @@
-//! Reads the facts about drones, templates and kept keys that the health verdict needs.
+//! Reads the facts for the health verdict about drones, templates and keys that should be kept running.
 
 use super::NAMED_MAX;
 use super::drone_state::{CLAIM_MS_MAX, drone_state, shown_drones};
@@ -29,14 +29,15 @@ const ALARM_FREE_MS_MAX: u64 = 60_000;
 /// How long after its due time a fired alarm may stay unfinished before the health check mentions it. It is
 /// then only a note and not a problem, since the alarm's backend may still be working.
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
-/// A kept key counts as down once its backend has been starting or terminating for this long.
+/// A key that should be kept running counts as down once its backend has been starting or ending this long.
 const CHANGING_MS_MAX: u64 = 60_000;
 /// How long the health check mentions that a template's newest version failed its trial.
 const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Maximum running backends whose versions are checked, split evenly among the drones.
 const CHECKED_BACKENDS_MAX: usize = 10_000;
-/// Maximum kept-running keys checked. Exceeds [`KEY_RULES_MAX`], since due alarms also keep keys running.
+/// The most keys checked among those that should be kept running. Exceeds [`KEY_RULES_MAX`], the limit on
+/// operators' rules, since due alarms also keep keys running.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
 #[derive(Debug, Default)]
@@ -54,19 +55,18 @@ pub struct Fleet {
     pub has_unchecked_keys: bool,
     /// Time left in which no key can be acquired, after a restore from a backup.
     pub quarantine_ms: Option<u64>,
-    /// Names of templates, with the version that is on trial.
+    /// The templates that are testing a new version on one key (a canary), each with that version.
     pub trials: Vec<(String, u64)>,
-    /// Templates' newest versions that failed their trial, perhaps long after the deploy command returned.
+    /// Templates' newest versions that failed their canary start, perhaps long after the deploy returned.
     pub failed_trials: Vec<FailedVersion>,
     /// Templates' current versions that were released without a trial, and whose starts have all failed.
     pub failing_versions: Vec<FailedVersion>,
     /// The URLs of stores for files that are in use, and that this cluster does not own.
     pub foreign_stores: BTreeSet<String>,
-    /// The URLs of stores that contain data.
     pub filled_stores: Vec<String>,
-    /// The names of drones that are late uploading their unsaved files after this cluster took a store over.
+    /// Names of drones that are late uploading their unsaved files after this cluster became a store's owner.
     pub late_drones: Vec<String>,
-    /// Number of replaced drone data directories whose unsaved files a store take-over still waits for.
+    /// Number of drone data directories that were replaced while the store's new owner awaited their files.
     pub replaced_homes: usize,
     /// Keys whose saves are failing, or that wait for a lost home drone.
     pub unsaved: KeySample,
@@ -97,7 +97,7 @@ pub struct TemplateNeeds {
     pub has_mount: bool,
     pub needs_isolation: bool,
     pub code_store: Option<String>,
-    /// Whether the template's code was lost, because a take-over rolled the store back to before its upload.
+    /// Whether the template's code is lost: this cluster took ownership of a store that lacks that upload.
     pub has_lost_code: bool,
     pub kind: Option<BackendKind>,
 }
@@ -110,7 +110,6 @@ pub struct KeySample {
 }
 
 impl KeySample {
-    /// Joins the example keys, followed by "and N more".
     pub fn listed(&self) -> String {
         let more = self.count - self.examples.len() as u64;
         self.examples.join(", ") + &if more > 0 { format!(", and {more} more") } else { String::new() }
@@ -131,7 +130,8 @@ impl KeySample {
 }
 
 impl Fleet {
-    /// Reads every template and kept key, which is slow in a large cluster. Alarms are judged by `wall_ms`.
+    /// Reads every template and every key that should be kept running, which is slow in a large cluster.
+    /// `wall_ms` is the wall-clock time, which decides whether an alarm is overdue.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64, wall_ms: u64) -> Result<Self, StateError> {
         let mut fleet = Self { now_ms, quarantine_ms: view.quarantine_left_ms(now_ms)?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(fleet) };
@@ -222,7 +222,7 @@ impl Fleet {
             let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
             let stored = view.template_version(&name, version)?;
             // Do not report these keys as outdated if their version has the same content as the current one,
-            // or if the template has a version on trial, which a deploy would cancel.
+            // or if one key is testing a new version as a canary, since a deploy would cancel that test.
             if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
                 || view.trial(&name)?.is_some()
             {
@@ -345,7 +345,7 @@ impl Fleet {
         keep.due.is_some_and(|due| self.now_ms.saturating_sub(due.at_ms) > ALARM_FREE_MS_MAX)
     }
 
-    /// Returns true if a kept key is not running, and a routine restart does not explain it.
+    /// Returns true if a key that should be kept running is not running, and no routine restart explains it.
     fn is_down(&self, keep: &Keep, last: Option<&BackendRecord>) -> bool {
         let age_ms = |at_ms: u64| self.now_ms.saturating_sub(at_ms);
         match (keep.due, last) {

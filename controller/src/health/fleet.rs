@@ -1,4 +1,4 @@
-//! Judges the drones, the templates, the kept keys and keys' files.
+//! Judges the health of drones, templates, keys' files, and the keys that should be kept running.
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{CHECKED_KEYS_MAX, FailedVersion, Fleet, KeySample, TemplateNeeds};

@@ -30,8 +30,8 @@ pub fn ended_locks(events: &[KeyEventRecord]) -> impl Iterator<Item = EndedLock<
             KeyChange::LockEnded { holder, ttl_ms, acquired_at_ms, end } => {
                 (holder, *ttl_ms, *acquired_at_ms, *end)
             }
-            // Count these events only if the key was acquired as a lock. They normally end a backend's hold
-            // on a key, but below format level 7 they also end locks.
+            // Below format level 7, these events record the end of locks as well as of backends. So count one
+            // only if the key was acquired as a lock.
             KeyChange::Released | KeyChange::Expired => {
                 let first = events.iter().rfind(|other| other.token == event.token)?;
                 let KeyChange::Acquired { holder: KeyHolder::Program { name, expiry_ms }, .. } =

@@ -24,7 +24,6 @@ pub struct Survey<'a, R: ReadState> {
 }
 
 impl<R: ReadState> Survey<'_, R> {
-    /// Describes all machines, sorted by name.
     pub fn all(&self) -> Result<Vec<MachineInfo>, StateError> {
         let machines = self.view.machines()?;
         self.reports.set_machines(machines.len());

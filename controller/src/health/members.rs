@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const LAG_MAX: u64 = 10_000;
 
 pub struct Members {
-    /// This controller's view of the cluster.
     pub own: ClusterInfo,
     /// The views of the other members that responded.
     pub others: Vec<ClusterInfo>,
@@ -91,9 +90,9 @@ impl Members {
         )
     }
 
-    /// Returns a finding for each other cluster that a restore has left running.
+    /// Returns a finding for each other running cluster that was restored from this one, or vice versa.
     fn other_clusters(&self) -> Vec<Finding> {
-        // Ignore reports of another cluster at a current member's URL: that machine has since joined ours.
+        // Ignore another cluster seen at a current member's URL: that machine has since joined this cluster.
         let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
         let mut clusters: BTreeMap<(&str, bool), BTreeSet<&str>> = BTreeMap::new();
         for other in self.views().flat_map(|view| &view.other_clusters) {

@@ -80,7 +80,8 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    // If a restore superseded this cluster, hide most other problems, whose advice is to remove machines.
+    // If a cluster restored from a backup has replaced this one, hide most other problems, since they would
+    // advise removing machines.
     if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
         problems.retain(|problem| {
             matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))

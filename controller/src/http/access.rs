@@ -334,7 +334,7 @@ async fn authorise<'a>(
             }
             token.into()
         }
-        // Require no token: until a replica runs, these paths only say why it does not serve.
+        // Require no token for paths open to all roles: without a replica, they only say why none is running.
         Rule::Bootstrap(_) if users == Users::All => Caller::default(),
         Rule::Bootstrap(file) => find_bootstrap(&request.headers, file.as_deref()).await?.into(),
     };

@@ -198,7 +198,6 @@ impl Write {
         if matches!(self.body.trim_ascii(), b"" | b"null") { Ok(T::default()) } else { self.json() }
     }
 
-    /// Refuses a body other than `null` or `{}`.
     pub fn no_body(&self) -> Result<(), Failure> {
         #[derive(Default, serde::Deserialize)]
         #[serde(expecting = "no body")]

@@ -63,7 +63,6 @@ fn bearer(headers: &HeaderMap) -> Result<&str, Refused> {
     secret.filter(|secret| (1..=SECRET_BYTES_MAX).contains(&secret.len())).ok_or(NO_TOKEN)
 }
 
-/// Looks up access tokens in this replica's state.
 pub struct KnownTokens {
     store: Store,
     /// The start time and result of the last attempt to catch up with the leader.
@@ -145,7 +144,8 @@ impl KnownTokens {
             _ if is_current() => Ok(()),
             Some((began, result)) if *began >= asked => result.clone(),
             before => {
-                // Shorten the deadline after a failure, unless a leader is known: it may just be far away.
+                // Use the short deadline if the last attempt failed and no leader is known. A known leader
+                // may just be far away, and need the full deadline.
                 let has_failed =
                     matches!(before, Some((_, Err(_)))) && self.store.leader().borrow().is_none();
                 let deadline = if has_failed { CATCH_UP_AGAIN_DEADLINE } else { CATCH_UP_DEADLINE };

@@ -34,7 +34,6 @@ pub struct AccessToken {
     pub needs_grants: bool,
 }
 
-/// The holder of a join token, or of a machine's own token.
 #[derive(Debug)]
 pub struct MachineCaller {
     /// The digest of the secret, by which the state stores the token.

@@ -249,7 +249,7 @@ impl Operation {
         self.with_body(media_type, of_type(Type::String).into(), Required::True)
     }
 
-    /// Adds the `accept_loss` parameter, for a change of voters or a take-over.
+    /// Adds the `accept_loss` parameter, for changing voters or taking ownership of a file store.
     pub fn may_accept_loss(self) -> Self {
         let about = "Go ahead although the controllers' copies of the files may lack saves.";
         self.query("accept_loss", of_type(Type::Boolean), about)
@@ -328,7 +328,6 @@ impl Operation {
         self.common(&[400, 401, 403, 415, 500, 502, 503]).route(Some(endpoint), handler)
     }
 
-    /// Builds a route that needs no access token.
     pub fn serve_openly<S, T>(self, handler: impl Handler<T, S>) -> Route<S>
     where
         S: Clone + Send + Sync + 'static,

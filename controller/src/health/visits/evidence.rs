@@ -164,8 +164,9 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
     format!("on {}: {}", backend.drone.name, printable(cause))
 }
 
-/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Ignores
-/// failed connections to an ended backend, since requests to the key's next backend never clear that report.
+/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Failed
+/// connections to an ended backend are ignored, since the proxy would keep reporting them even after requests
+/// to the key's next backend succeed.
 fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<String> {
     if failure.step == DeliveryStep::Response && backend.has_failed() {
         return Some(on_drone(backend, &backend.cause_of_end()));
@@ -200,7 +201,8 @@ fn why_no_route(
             return keeps_recurring(failure).then(|| (KeyFault::Unplaced, failure.cause.clone()));
         }
         Some(last) if last.ended_by_itself() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
-        // Report that no backend was started. Visitors gave up before the proxy could learn the cause.
+        // No recent backend explains the failures, so report that none was started. The proxy has no better
+        // cause, since visitors gave up before it could learn one.
         _ => {
             return keeps_recurring(failure)
                 .then(|| (KeyFault::Unplaced, "no backend is started".to_owned()));
