@@ -28,7 +28,8 @@ use std::path::Path;
 impl KeyStore {
     /// Saves `dir`, which must not change meanwhile. Skips sockets, devices and mount points.
     ///
-    /// Always reads every byte. `live`, the ended backend's tracker, is used only to count changes it missed.
+    /// Always reads every byte. `live` tracked `dir` while the backend ran, and serves only to count the
+    /// changes that this tracking missed.
     pub async fn save(
         &self,
         dir: &Path,
@@ -83,9 +84,8 @@ impl KeyStore {
         Ok(written?.0.map(|(manifest, _)| manifest.save))
     }
 
-    /// Saves the content of a tar archive (plain, gzip or zstd) without unpacking it to disk.
-    ///
-    /// Uploads every block regardless of `new.reuses`, since an import is the remedy for damaged objects.
+    /// Saves the content of a tar archive (plain, gzip or zstd) without unpacking it to disk. Uploads every
+    /// block regardless of `new.reuses`, since an import is the remedy for damaged objects.
     pub async fn import(
         &self,
         from: impl Read + Send + 'static,
@@ -102,7 +102,7 @@ impl KeyStore {
         Ok(written.ok_or_else(cancelled)?.0.save)
     }
 
-    /// Writes a save with the content and time of `from`, or an empty save. Copies no chunk.
+    /// Writes a save that shares the chunks and capture time of `from`, or an empty save if it is `None`.
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else { return self.write_empty(new).await };
         // Queue as a download: a backend's start may wait for this copy, so it must not wait behind saves.

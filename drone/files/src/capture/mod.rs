@@ -52,19 +52,19 @@ pub(crate) const DOUBTFUL_BYTES_MAX: u64 = 256 << 10;
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
 const ROUNDS_MAX: usize = 4;
 const STOPS_MAX: usize = 5;
-/// A capture aborts its work this long before the guard's pause of the backend times out.
+/// The guard resumes a paused backend at a deadline. A capture gives up this long before that deadline.
 const STOP_MARGIN: Duration = Duration::from_millis(100);
 /// The waits between attempts to capture while the backend runs. They let a burst of writes end.
 const RETRY_PAUSES: [Duration; 4] =
     [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(1), Duration::from_millis(2)];
-/// After this long, an attempt to capture while the backend runs is retried only if that needs no wait.
+/// After trying this long to capture a running backend, skip the retries that would sleep first.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(50);
 /// After a failed capture of a running backend, later captures pause the backend without trying that first.
 /// This cooldown lasts this many times as long as the failed capture took.
 const COOLDOWN_FACTOR: u32 = 16;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
-/// From this many changed files on, a capture checks the writers for direct I/O, which could change a file
-/// unnoticed. With fewer files, it is cheaper to reread them at the next save.
+/// With this many changed files, a capture checks the writers for direct I/O, which can alter a file
+/// unnoticed. With fewer small files it skips the check, since rereading them at the next save is cheaper.
 const TRUSTED_FILES_MIN: usize = 8;
 
 /// The outcome of an attempt to capture without stopping the backend.
@@ -77,7 +77,6 @@ enum Attempt {
     NeedsStop,
 }
 
-/// Receives the data that a capture reads.
 pub(crate) trait Sink {
     /// Called for each name and block. An error aborts the capture.
     fn step(&mut self, bytes: usize) -> Result<()>;
@@ -151,7 +150,7 @@ pub(crate) struct Capture<'a> {
     tracker: &'a mut Tracker,
     catalog: &'a mut Catalog,
     memo: Option<&'a mut PieceMemo>,
-    /// The chunks of each file read. Unless the backend is running, files equal to the last save are omitted.
+    /// The chunks of each file read. Without a `memo`, unchanged files are left out, to save memory.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
     /// The files in `contents` whose content differs from the catalog's.
     pub differing: BTreeSet<Id>,
@@ -162,7 +161,7 @@ pub(crate) struct Capture<'a> {
 }
 
 impl<'a> Capture<'a> {
-    /// Creates a capture. `tracker` must be attached to `catalog`.
+    /// Creates a capture. The inodes in `tracker` must already be matched to their ids in `catalog`.
     pub fn new(tracker: &'a mut Tracker, catalog: &'a mut Catalog, memo: Option<&'a mut PieceMemo>) -> Self {
         let spare_extents = match catalog.format {
             SaveFormat::V1 => None,
@@ -187,8 +186,8 @@ impl<'a> Capture<'a> {
 
     /// Captures a directory that is in use. Afterwards the spool holds the chunks that the last save lacks.
     ///
-    /// Until `cooldown_until`, it pauses the backend without first trying to capture it running. A busy
-    /// backend thus seldom pays for both methods.
+    /// First tries to capture while the backend runs, and pauses it if that fails. A failure sets
+    /// `cooldown_until`, before which captures pause at once, so a busy backend seldom pays for both methods.
     pub fn run(
         &mut self,
         writers: &dyn Writers,
@@ -343,8 +342,8 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// Captures while the writers are paused, or returns false if another pause is needed. Fills `quiescent`
-    /// with the files whose timestamps are too old to hide a change, for [`Tracker::quiesce`].
+    /// Captures while the writers are paused. Returns false if the caller must resume them and retry. Fills
+    /// `quiescent` with the files whose timestamps are too old to hide a change, for [`Tracker::quiesce`].
     fn while_stopped(
         &mut self,
         sink: &mut dyn Sink,

@@ -14,7 +14,7 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
 
 /// Gives each tracked inode the id that its path has in the last save, so that unchanged pages can be reused.
 ///
-/// Marks all files for reading, except those that have not changed since the directory equalled this catalog.
+/// Marks each file for reading, unless its timestamps prove that it has not changed or moved since that save.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut by_name = HashMap::with_capacity(catalog.totals.entries as usize);
     // The catalog's inodes, sorted by id. A node is taken out once it is matched.
@@ -63,7 +63,8 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
     Ok(())
 }
 
-/// Reattaches the tracker to the last save's catalog, which was reloaded after a failed save.
+/// Prepares the tracker for the last save's catalog, reloaded after a failed save. The inodes keep their ids
+/// in it. All are marked as changed, and ids that no inode has are marked as removed.
 pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut unclaimed = BTreeSet::new();
     catalog.each_item(|item| _ = unclaimed.insert(item.id))?;

@@ -1,7 +1,5 @@
-//! Stores a developer's directory as the code of a template.
-//!
-//! The result is an ordinary save of format 2. Unlike a key's directory, this directory is trusted, so it is
-//! read by path and across mounts. Only names, contents and execute bits are stored.
+//! Stores a developer's directory as a template's code: a save of format 2 with only names, contents and
+//! execute bits. Unlike a key's directory, it is trusted, so it is read by path and across mounts.
 
 mod build;
 mod rules;

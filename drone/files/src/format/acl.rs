@@ -10,7 +10,8 @@ const GROUP_TAG: [u8; 2] = [4, 0];
 /// Room for 500 ACL entries, the maximum on ext4.
 const ATTRIBUTE_BYTES_MAX: usize = 4096;
 
-/// Returns true if `mode` gives the group a permission that others lack. If not, the ACL need not be read.
+/// Returns true if `mode` gives the group a permission that other users lack. Callers read the ACL only then,
+/// since otherwise the group bits grant nothing beyond what everyone has.
 pub(crate) fn favours_group(mode: u32) -> bool {
     mode & GROUP_BITS & !(mode << 3) != 0
 }
@@ -19,7 +20,6 @@ fn limited(mode: u32, group_rights: u32) -> u32 {
     mode & (!GROUP_BITS | group_rights << 3)
 }
 
-/// Returns the mode to save for the entry `name` in `dir`, with the group bits limited by its ACL.
 pub(crate) fn mode_on_disk(dir: BorrowedFd<'_>, name: &[u8], mode: u32) -> u32 {
     let path = [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat();
     let mut acl = [0; ATTRIBUTE_BYTES_MAX];

@@ -62,7 +62,6 @@ pub(crate) fn free_slot<T>(slots: &mut Vec<Option<T>>) -> u32 {
     at as u32
 }
 
-/// A chunk's hash and its location in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Chunk {
     pub hash: Hash,

@@ -37,7 +37,7 @@ pub(crate) fn decode_tree(bytes: &[u8]) -> Option<Tree> {
     Some(Tree { extents: extents.collect::<Option<_>>()?, nodes, targets, entries, names })
 }
 
-/// Encodes `tree`, and lists the objects that it needs besides the new manifest, whose slot is empty.
+/// Encodes `tree`, and lists the objects that hold its blocks, except the new manifest (`None` in `slots`).
 pub(crate) fn encode_tree(tree: Tree, slots: &Slots) -> Result<(Vec<Object>, Bytes)> {
     let Tree { nodes, targets, entries, names, extents } = tree;
     let is_block = |FileExtent { node, extent: Extent { position, chunk } }: &FileExtent| {

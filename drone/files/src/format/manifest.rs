@@ -38,7 +38,7 @@ pub struct NewSave {
     pub parent: Option<SaveId>,
     /// An uploaded but uncommitted save with the same parent, whose data is reused instead of the parent's.
     pub donor: Option<SaveId>,
-    /// The last committed save, if the writer knows it. Used only if the parent's manifest is damaged.
+    /// The last committed save, if known. Keeps the parent in the history even if its manifest is damaged.
     pub logged_head: Option<Save>,
     /// Whether the save may refer to its parent's blocks. If false, every block is uploaded.
     pub reuses: bool,
@@ -62,7 +62,8 @@ impl NewSave {
 pub(crate) enum NewListing {
     /// Format 1. The object index `objects.len()` refers to the chunks at the end of the manifest itself.
     Whole { objects: Vec<Object>, tree: Bytes },
-    /// Format 2. The slot at `tail_slot` is `None`, which stands for the manifest object itself.
+    /// Format 2. Chunks refer to objects by index in `slots`. `slots[tail_slot]` is `None`, and stands for
+    /// the manifest object itself.
     Paged { slots: Vec<Option<Object>>, tail_slot: u32, index: Vec<Chunk> },
 }
 

@@ -8,9 +8,7 @@ use bincode::{Decode, Encode};
 pub const DATA_BYTES_MAX: u64 = 16 << 30;
 /// The size limit of one file, including its holes.
 pub const FILE_BYTES_MAX: u64 = 1 << 47;
-/// The limit on the files, directories and links in one save.
 pub const ENTRIES_MAX: usize = 200_000;
-/// The limit on the components of a path.
 pub const DEPTH_MAX: usize = 128;
 /// The limit on the total length of all entry names and symbolic link targets.
 pub const NAMES_BYTES_MAX: usize = 16 << 20;

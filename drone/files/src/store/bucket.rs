@@ -144,9 +144,11 @@ impl Bucket {
         Ok(objects.iter().filter_map(|it| Some((it.location.filename()?.to_owned(), it.size))).collect())
     }
 
-    /// Waits until the network link has capacity. The extensions pass the [`Turn`] to the HTTP transport.
+    /// Waits until the link to the store has capacity for a request, and returns the permit, a [`Turn`]. The
+    /// returned request extensions carry the same permit to the HTTP transport.
     async fn turn(&self, payload: Payload) -> (Arc<Turn>, Extensions) {
-        // Don't queue a `file://` store's transfers: they report no progress to which a limit could adapt.
+        // Treat a `file://` store's transfers as small, so that they skip the queue. The limit on concurrent
+        // transfers adapts to their progress, which these transfers do not report.
         let payload = if self.root.is_some() { Payload::Small } else { payload };
         let turn = Arc::new(self.link.turn(payload).await);
         let mut extensions = Extensions::new();
@@ -237,8 +239,7 @@ fn failure(error: &(dyn std::error::Error + 'static)) -> FilesError {
 }
 
 /// Returns the names and sizes of the files in `directory`, or nothing if it is missing. Blocks.
-///
-/// `object_store` is unsuitable: it omits files that it cannot stat, which would hide IO errors.
+/// `object_store` is unsuitable: it would hide IO errors by omitting files that it cannot stat.
 pub fn list_directory(directory: &std::path::Path) -> io::Result<Vec<(String, u64)>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

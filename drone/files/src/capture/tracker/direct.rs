@@ -27,7 +27,7 @@ use std::path::Path;
 
 const EXT4: u32 = 0xEF53;
 const XFS: u32 = 0x5846_5342;
-/// XFS compares only whole blocks or whole files. This is its largest block size.
+/// The size limit of the scratch file. XFS deduplicates only whole blocks or files, and no block is larger.
 const SCRATCH_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Default)]
@@ -56,7 +56,8 @@ impl DirectWrites {
             XFS => share_no_blocks(file, &scratch_beside(dir, len)?, len),
             _ => Err(ErrorKind::Unsupported.into()),
         };
-        // Record failures only for large files: a small one may fail just because its data is inline.
+        // Record the result only for a file of at least `SCRATCH_BYTES_MAX`. The wait can fail for a smaller
+        // file just because its data is stored inside the inode.
         if len == SCRATCH_BYTES_MAX {
             self.failure.set(result.as_ref().err().map(io::Error::kind));
         }
@@ -114,7 +115,8 @@ struct DedupeRange {
     padding: u32,
 }
 
-/// Waits for `file`'s direct writes by deduplicating `scratch` against it. They differ, so nothing is shared.
+/// Waits for `file`'s direct writes by calling the deduplication ioctl, which first waits for them. `scratch`
+/// gets a different first byte, so the call shares no blocks.
 fn share_no_blocks(file: &File, scratch: &File, len: u64) -> io::Result<()> {
     const FIDEDUPERANGE: u32 = 0xC018_9436;
     const FILE_DEDUPE_RANGE_DIFFERS: i32 = 1;

@@ -1,7 +1,8 @@
 //! Proves that the in-memory mirror of a directory matched it at one instant, while writers keep running.
 //!
-//! The inodes' stamps (change-revealing metadata) were read one after the other. If every later change alters
-//! a stamp, and a second refresh finds none altered, then all were current when that refresh began.
+//! A refresh reads the inodes' stamps (times, size and other metadata) one by one, so at different instants.
+//! If any later change must alter a stamp, and a second refresh finds no stamp altered, then the mirror
+//! matched the whole directory when the second refresh began.
 
 use super::Tracker;
 use super::dirs::{Dirs, Lookup};
@@ -36,17 +37,16 @@ impl Tracker {
         let moves = self.moves();
         let is_current =
             self.finish_renames()? && self.refresh(Purpose::Update, pace)? && self.moves() == moves;
-        // Clear the watch shortage once few inodes are unwatched. The tracker adds watches for such a small
-        // remainder only while the backend is paused, which may never happen.
+        // Stop reporting a lack of inotify watches once few inodes are unwatched. Don't wait for zero: the
+        // last few get their watches only while the backend is paused, which may never happen.
         if is_current && !self.is_refused && (self.candidates.len() as u64) < WATCHED_ENTRIES_MIN {
             self.shortage = None;
         }
         Ok(is_current)
     }
 
-    /// Waits for renames of which only one inotify event was read. Returns false if a directory moved.
-    ///
-    /// A rename queues both events before it unlocks its directories, and listing one waits for that lock.
+    /// Waits for renames of which only one inotify event was read, by listing their directories. A rename
+    /// holds their locks until it has queued both events. Returns false if a directory moved.
     fn finish_renames(&mut self) -> Result<bool> {
         if self.renamed_in.is_empty() {
             return Ok(true);

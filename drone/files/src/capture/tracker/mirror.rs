@@ -219,7 +219,7 @@ impl Mirror {
         self.orphans.first().copied()
     }
 
-    /// Removes an inode that has no name and no children, and returns its id in the saved catalog.
+    /// Removes an inode that has no name and no children. Returns its id in the last save, if it has one.
     pub(super) fn remove(&mut self, id: Id) -> Option<SavedId> {
         self.orphans.remove(&id);
         self.set_target(id, b"");

@@ -76,7 +76,6 @@ struct Watches {
 /// The differences between the directory as last seen (the mirror) and its last save (the catalog).
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// The inodes whose attributes or names have changed.
     pub dirty: BTreeSet<Id>,
     pub removed: Vec<SavedId>,
     /// The `removed` inodes that were the WAL of a SQLite database.
@@ -87,8 +86,8 @@ pub(crate) struct Changes {
     pub doubtful: BTreeSet<Id>,
     /// The files read by a capture that is not saved yet.
     pub captured: BTreeSet<Id>,
-    /// The save that the inodes' `saved_id`s refer to. It has the current content of every file that is not
-    /// in `unread`, `doubtful` or `captured`.
+    /// The save that the inodes' `saved_id`s refer to. It has each file's current content, unless the file
+    /// has changed (`unread`), may have changed (`doubtful`), or was read but not yet saved (`captured`).
     pub base: Option<SaveId>,
     pub next_saved_id: SavedId,
 }
@@ -146,7 +145,7 @@ impl Tracker {
 
     /// Records that the directory currently equals the last save. Blocks.
     pub fn set_baseline(&mut self) {
-        // Wait until a new change would alter the root's timestamps, the newest ones after a download.
+        // A download changes the root directory last. Wait until a further change would alter its timestamps.
         rustix::fs::stat(&self.dir).ok().as_ref().and_then(Stamp::of).inspect(|stamp| stamp.outlast());
         self.baseline = stamp::has_trusted_times(&self.dir).then(Baseline::now);
         self.is_first_scan = true;
@@ -182,7 +181,8 @@ impl Tracker {
         self.moves + self.relinks
     }
 
-    /// Returns an inode's attributes for a save. Misses its ACL if the inode was renamed since the refresh.
+    /// Returns an inode's attributes for a save, with the group bits limited by its ACL. The ACL is read by
+    /// name, so it is missed if the inode was renamed since the last refresh.
     pub fn node_to_save(&self, dirs: &mut Dirs, id: Id) -> Node {
         let node = self.mirror[id].stamp.node;
         if node.kind == Kind::Symlink || !acl::favours_group(node.mode) {
@@ -210,7 +210,8 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // Ignore a directory's new mtime, except in the first scan, where it may reveal a deleted entry.
+            // A directory's new mtime alone needs no save. The first scan is the exception: there it may be
+            // the only sign of a deleted entry.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }
@@ -219,7 +220,6 @@ impl Tracker {
         true
     }
 
-    /// Records an inode that is new to the mirror.
     fn discover(&mut self, id: Id) {
         let is_saved = self.is_first_scan && self.predates_baseline(id);
         self.candidates.insert(id);
@@ -323,7 +323,7 @@ impl Tracker {
         added.is_ok()
     }
 
-    /// Removes an inode's inotify watch, so that it is polled. Done before opening a file, which fires it.
+    /// Switches an inode from inotify to polling. Call this before opening a file, as that fires its watch.
     fn unwatch(&mut self, id: Id) {
         self.candidates.insert(id);
         if let Some(watches) = &mut self.watches {

@@ -36,7 +36,7 @@ impl WatchPool {
         }))
     }
 
-    /// Returns true if any directory lacks inotify watches, so it is scanned while its backend is paused.
+    /// Returns true if any directory was refused inotify watches, so that its saves must poll for changes.
     pub fn is_short(&self) -> bool {
         self.0.short.load(Relaxed) > 0
     }

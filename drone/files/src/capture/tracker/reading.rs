@@ -47,8 +47,8 @@ pub(crate) struct WriterCache<'a> {
 }
 
 impl<'a> WriterCache<'a> {
-    /// Creates an empty cache. Each file's timestamps must already be old enough to reveal any new write.
-    /// Only then does a single query of the writing processes hold for all the files.
+    /// Creates an empty cache, which queries `writers` once and uses the answers for all files. That is sound
+    /// only if each file's timestamps are already so old that any new write would alter them.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -75,12 +75,12 @@ pub(crate) enum ReadMode<'a> {
     Stop,
     /// The writers are running. Tries a read lease if the file is idle, or if there `are_many` files to read.
     Running { witness: &'a WriterCache<'a>, are_many: bool },
-    /// The writers are running. The caller has flushed the file and checked that it is not memory-mapped,
-    /// both after the file's timestamps were old enough to reveal any new write.
+    /// The writers are running. The caller has waited until any new write would alter the file's timestamps.
+    /// After that, it has checked that the file is not memory-mapped, and has flushed it.
     Unmapped { witness: &'a WriterCache<'a> },
 }
 
-/// An open file whose recorded metadata was current when it was opened.
+/// A file opened for a capture or comparison. Opening it has updated its metadata in the tracker.
 pub(crate) struct OpenFile {
     id: Id,
     file: File,
@@ -91,7 +91,7 @@ pub(crate) struct OpenFile {
     pub is_stable: bool,
     /// True if any write during or after the read changes the file's stamp (the metadata that is compared).
     pub is_trusted: bool,
-    /// True if this read may have missed a write, but a read after pausing the backend might be trusted.
+    /// True if this read may miss a write through a memory mapping, which pausing the backend can rule out.
     pub may_gain_by_stop: bool,
 }
 
@@ -112,8 +112,8 @@ impl Tracker {
         latest.for_each(|stamp| stamp.outlast());
     }
 
-    /// Returns the files whose timestamps are too old to hide a change. Call this after a refresh, while the
-    /// backend is paused. If the pause then lasts long enough, pass the result to [`Self::quiesce`].
+    /// Returns the files, not yet quiesced, whose timestamps are too old to hide a change. Call this after a
+    /// refresh, with the backend paused. Pass the result to [`Self::quiesce`] unless the pause has timed out.
     pub fn quiescent(&self, ids: &[Id]) -> Vec<(Id, Stamp)> {
         let is_news = |id: &&Id| !self.mirror[**id].is_quiesced && !self.mirror[**id].stamp.is_fresh();
         ids.iter().filter(is_news).map(|&id| (id, self.mirror[id].stamp)).collect()
@@ -125,8 +125,7 @@ impl Tracker {
             .for_each(|(id, stamp)| self.mirror[id].is_quiesced |= self.mirror[id].stamp == stamp);
     }
 
-    /// Flushes these files, so that the next write through a memory mapping updates their timestamps. Returns
-    /// false if a file can't be flushed.
+    /// Flushes these files, so that the next mapped write updates their timestamps. Returns false on failure.
     pub fn write_protect(&mut self, ids: &[Id], pace: Pace<'_>) -> Result<bool> {
         let mut dirs = Dirs::new(&self.dir)?;
         for &id in ids {
@@ -237,8 +236,8 @@ impl Tracker {
         }
     }
 
-    /// Switches a file from polling to an inotify watch, if no process has it open for writing. The file's
-    /// content must already have been read. Returns false if the visit must be retried later.
+    /// Switches a file from polling to an inotify watch, if no process has it open for writing. Its content
+    /// must already have been read. Returns false if the file has moved, so that the caller retries later.
     pub(super) fn visit_to_watch(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         self.unwatch(id);
         let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
@@ -295,9 +294,8 @@ pub fn has_writers(dir: &Path, exclude: &Exclude) -> bool {
     })
 }
 
-/// Takes a read lease, which fails if the file is open for writing. Others' files need `CAP_LEASE`.
-///
-/// The lease is released at once, since it delays an open for writing, and fails a non-blocking one.
+/// Takes a read lease, which fails if the file is open for writing. Other users' files need `CAP_LEASE`.
+/// Releases it at once, since a lease delays an open for writing, and fails a non-blocking one.
 fn try_lease(file: &File) -> io::Result<()> {
     // An open during the lease raises a signal. Use SIGURG, which is ignored; SIGIO would kill us.
     let steps =

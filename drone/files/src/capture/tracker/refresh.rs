@@ -53,7 +53,7 @@ impl Tracker {
         check_count(self.mirror.entries())?;
         check_names(self.mirror.text_bytes())?;
         let is_complete = self.is_complete();
-        // Clear the watch shortage only if this refresh tried to watch every inode and was never refused.
+        // Stop reporting a lack of inotify watches if this refresh tried every inode and none was refused.
         if is_complete && !self.is_refused && (purpose == Purpose::Stop || self.candidates.is_empty()) {
             self.shortage = None;
         }
@@ -263,7 +263,8 @@ impl Tracker {
         self.enqueue(id);
     }
 
-    /// Notes that a rename in `dir` may be in progress. Only a tracker that uses inotify needs to know.
+    /// Records that a rename in `dir` may be in progress, so that `finish_renames` waits for it. This is
+    /// needed only with inotify, where the rename's second event may not have arrived yet.
     fn note_rename(&mut self, dir: Id) {
         if self.is_watched() {
             self.renamed_in.insert(dir);

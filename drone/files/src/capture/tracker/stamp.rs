@@ -16,7 +16,7 @@ const TICK_MS_MAX: i64 = 10;
 const TRUSTED_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, F2FS];
 const F2FS: u32 = 0xF2F5_2010;
 const POLLS_PER_MS: u32 = 4;
-/// The number of writes with which the probe for fine-grained timestamps tests a file system.
+/// How many test writes `has_fine_times` makes to detect fine-grained timestamps.
 const PROBE_WRITES: usize = 16;
 
 /// Returns true if the file system of `dir` updates timestamps on every change.
@@ -29,7 +29,7 @@ pub(super) fn has_trusted_times(dir: &Path) -> bool {
 pub(super) fn has_fine_times(dir: &Path) -> bool {
     let probe = || -> io::Result<bool> {
         let file = tempfile::tempfile_in(dir.parent().unwrap_or(dir))?;
-        // Reject F2FS, which can pass this probe with fine-grained times that another file system has set.
+        // Reject F2FS: it has no fine-grained times, but can seem to by reusing another file system's latest.
         if file.metadata()?.dev() != dir.metadata()?.dev()
             || rustix::fs::fstatfs(&file)?.f_type as u32 == F2FS
         {
@@ -100,7 +100,7 @@ impl Stamp {
         self.latest() >= now && self.changed <= now + SECOND_NS
     }
 
-    /// Returns true if the inode has changed after `moment`, but its mtime is before `moment`.
+    /// Returns true if the ctime is after `moment` but the mtime is before it, as for a file from a backup.
     pub fn is_backdated_across(&self, moment: i64) -> bool {
         nanoseconds(self.node.mtime_seconds, self.node.mtime_nanos.into()) < moment && moment < self.changed
     }

@@ -73,8 +73,8 @@ impl Pages {
         builder.finish()
     }
 
-    /// Converts the pages to a catalog. It does not check that the entries form a tree, since the next save
-    /// rebuilds their names from the directory.
+    /// Converts the pages to a catalog, without checking that the entries form a tree. That is safe because
+    /// the next save replaces every entry's names with those found on disk.
     pub fn into_catalog(self, slots: &Slots) -> Checked<Catalog> {
         let mut catalog =
             Catalog { inventory: Inventory::new(slots), format: SaveFormat::V2, ..Catalog::default() };

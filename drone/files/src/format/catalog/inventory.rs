@@ -121,7 +121,7 @@ impl Inventory {
         let used: u64 = slots.iter().map(|slot| slot.used).sum();
         let unused: u64 = slots.iter().map(|slot| slot.object.size().saturating_sub(slot.used)).sum();
         let mut objects_max = OBJECTS_BASE_MAX + 2 * used / PACK_BYTES as u64;
-        // Estimates the object count for `unsent` bytes: a manifest, and packs up to a block short of full.
+        // Counts the objects that `unsent` bytes may need: a manifest, and packs that may each lack a block.
         let to_come = |unsent: u64| unsent / (PACK_BYTES - BLOCK_BYTES) as u64 + 1;
         let own_packs = slots.extract_if(.., |slot| slot.object.save == own).map(|slot| slot.object.len);
         unsent += own_packs.map(u64::from).sum::<u64>();
@@ -143,7 +143,8 @@ impl Inventory {
         slots.iter().any(|slot| slot.is_leaving)
     }
 
-    /// Returns true if the code upload `own` may skip compaction, so that a small edit stays a small upload.
+    /// Returns true if the save `own`, an upload of a template's code, may skip compaction. A small edit then
+    /// stays a small upload, as long as the number and size of the objects are within limits.
     pub fn may_defer_compaction(&self, own: SaveId) -> bool {
         let slots = || self.slots.iter().flatten().filter(|slot| slot.references > 0);
         let new: u64 = slots().filter(|slot| slot.object.save == own).map(|slot| slot.used).sum();
@@ -176,8 +177,9 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// Returns true if under 40 % of the chunk bytes are used, or fewer bytes than precede the first chunk.
-    /// At 50 %, most database saves would compact, since they reuse just under half of the previous object.
+    /// Returns true if under 40 % of the object's chunk bytes are in use, or if the manifest data before its
+    /// chunks is larger than the bytes in use. A threshold of 50 % would make most saves of a database
+    /// compact, since they reuse just under half of the previous object.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }

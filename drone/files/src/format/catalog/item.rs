@@ -52,7 +52,6 @@ impl Item {
     }
 }
 
-/// All items of one inode.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Record {
     pub node: Node,

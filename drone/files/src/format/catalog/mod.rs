@@ -134,7 +134,8 @@ impl Catalog {
         self.index.values().copied().chain(self.leaves.values().map(|leaf| leaf.stored)).flatten()
     }
 
-    /// Marks as changed the pages in objects that compaction drops. Returns the files with data in those.
+    /// Prepares for dropping the objects that compaction has chosen: marks the pages stored in them as
+    /// changed, and returns the files that have data in them.
     pub fn evacuate(&mut self) -> Result<Vec<SavedId>> {
         self.close()?;
         let is_leaving = |slot: u32| self.inventory.is_leaving(slot);
@@ -254,7 +255,6 @@ impl Catalog {
         }
     }
 
-    /// Removes and returns a leaf, and releases its stored chunk.
     fn remove_leaf(&mut self, key: Key) -> Leaf {
         let mut leaf = self.leaves.remove(&key).unwrap_or_default();
         if let Some(chunk) = leaf.stored.take() {
