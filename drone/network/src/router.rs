@@ -45,7 +45,6 @@ fn link_name(backend: Ipv4Addr) -> String {
     format!("b{:08x}", backend.to_bits())
 }
 
-/// Reads the subnet of an earlier drone's router.
 pub fn subnet_of(router: &OwnedFd) -> io::Result<Ipv4Net> {
     let loopback = namespace::run_in(router, || Links::open()?.find("lo"))?;
     let subnet = loopback.and_then(|link| link.alias.parse().ok());
@@ -113,7 +112,8 @@ impl Router {
         self.ensure_veth(machine, &name, UPLINK)?;
         configure_ipv6(&self.layout, &name)?;
         sysctl::set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
-        // Allow `--ip 127.0.0.1` and loopback resolvers. Backends' own packets to loopback are not forwarded.
+        // Let this link carry loopback addresses, which `--ip 127.0.0.1` and a resolver on loopback need.
+        // Packets that backends themselves address to loopback are still not forwarded.
         sysctl::set(&format!("ipv4/conf/{name}/route_localnet"), "1")?;
         let outside = self.layout.machine();
         let gateway = self.layout.gateway();
@@ -197,7 +197,8 @@ impl Router {
         namespace::run_in(&self.namespace, || namespace::run_in_new(set_up))
     }
 
-    /// Creates the link that receives one container's frames from the trunk, and returns its index.
+    /// Creates a macvlan link that picks one container's frames from the link that all containers share.
+    /// Returns the new link's index.
     pub fn add_container_link(&self, ip: Ipv4Addr) -> io::Result<u32> {
         let name = link_name(ip);
         self.links.add_macvlan(&name, self.links.set_up(TRUNK)?, mac_of(ip))?;

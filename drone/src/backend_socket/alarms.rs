@@ -13,7 +13,6 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long a read or a change of an alarm is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSES: Backoff = Backoff::from_ms(50, 1_000);
 

@@ -3,7 +3,6 @@
 use holdfast_guard::{container_processes, processes};
 use std::io;
 
-/// Maximum number of ancestors that are checked for one caller.
 const ANCESTORS_MAX: usize = 256;
 
 /// The rule that identifies the processes of a backend.

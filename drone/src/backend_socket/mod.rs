@@ -48,7 +48,6 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// The environment variable that gives a backend the path of its socket.
 pub const ENV_SOCKET: &str = "HOLDFAST_SOCKET";
 const CONNECTIONS_MAX: usize = 16;
 
@@ -151,7 +150,6 @@ impl BackendSocket {
         }
     }
 
-    /// Serves requests from the backend's processes until the backend has ended.
     pub(crate) fn serve(self: &Arc<Self>, listener: UnixListener, members: Members) {
         self.spawn(server::accept_forever(Arc::clone(self), listener, Arc::new(members)));
     }
@@ -184,7 +182,8 @@ impl BackendSocket {
         if self.options.files.is_some() { self.services.files.clone() } else { None }
     }
 
-    /// Waits until the backend is not paused for a save. The returned lock blocks further pauses.
+    /// Waits until no save has the backend's processes frozen, and prevents a freeze while the returned lock
+    /// is held. Returns `None` if the backend's files are not being saved.
     pub(crate) async fn between_stops(&self) -> Option<OwnedRwLockReadGuard<()>> {
         Some(self.saver()?.stop_gate(&self.key).read_owned().await)
     }
@@ -195,7 +194,7 @@ impl BackendSocket {
         saver.save_for_command(self.key.clone(), self.token).await
     }
 
-    /// Keeps the backend from counting as idle for `for_ms`. Never shortens its own request to stay awake.
+    /// Keeps the backend from counting as idle for `for_ms`, or longer if the backend has asked for longer.
     pub(crate) async fn note_use(&self, for_ms: i64) {
         let _ = self.services.events.send(Event::InUse { backend: self.backend.clone(), for_ms }).await;
     }

@@ -59,7 +59,8 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let is_reached = match reach {
         Reach::Container => true,
         Reach::OwnUser => fits,
-        // The backend must be able to traverse the path. Skip `DIR/backends/ID`, which its guard recreates.
+        // The backend's user must be able to traverse every directory above `DIR`. Those from `DIR` down need
+        // no check, since the guard recreates them in the sandbox.
         Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
         Reach::OtherUser => false,
     };

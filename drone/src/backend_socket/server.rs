@@ -27,7 +27,7 @@ const REQUESTS_BURST: NonZero<u32> = NonZero::new(400).unwrap();
 /// Size limit of a request head. This is the smallest value that hyper allows.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 const BODY_BYTES_MAX: usize = 4 * 1024;
-/// Timeout for reading a request's head, and again for its body. Time in which the backend is paused counts.
+/// Timeout for reading a request's head, and again for its body. It runs even while the backend is frozen.
 const SEND_MAX: Duration = Duration::from_secs(10);
 /// Limits on the time and the bytes spent draining a connection after its response.
 const LINGER_MAX: Duration = Duration::from_secs(1);
@@ -115,7 +115,6 @@ async fn check_caller(stream: &UnixStream, members: Arc<Members>) -> Result<(), 
     }
 }
 
-/// Sends an error response without waiting for the request.
 async fn refuse(mut stream: UnixStream, refusal: Refusal) {
     let (status, body) = (refusal.status(), refusal.body());
     let retry = if refusal.is_temporary() { "retry-after: 1\r\n" } else { "" };

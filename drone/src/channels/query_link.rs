@@ -113,7 +113,6 @@ impl<R> QueryLink<R> {
         let _ = self.session.subscribe().wait_for(is_set).await;
     }
 
-    /// Passes a reply to the task that waits for it.
     pub fn take_reply(&self, Numbered { id, body }: Numbered<R>) {
         let query = self.queries.lock().remove(id);
         if let Some(query) = query {

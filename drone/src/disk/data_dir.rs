@@ -49,7 +49,6 @@ use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::SystemTime;
 
 pub const FINISHED_MAX: usize = 1_000;
-/// Default limit on the total output of all backends.
 pub const OUTPUT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 /// Size at which a guard's log is emptied. A guard stops logging long before that.
 const GUARD_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -265,7 +264,7 @@ impl BackendsDir {
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
-            // Treat unarchived output as a running backend's, so that it is not deleted to free space.
+            // Output that is not in the archive yet must not be deleted, so treat its backend as running.
             let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
                 if let Some(meta) = failures.note(&path, if_there(fs::metadata(&path))).flatten() {

@@ -32,11 +32,9 @@ const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// Files whose presence shows that the drone runs in a container.
 const CONTAINER_MARKS: [&str; 3] = ["/.dockerenv", "/run/.containerenv", "/run/systemd/container"];
 
-/// The identity of this machine and of its current boot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
     pub boot_id: String,
-    /// The contents of `/etc/machine-id`, if readable.
     pub machine_id: Option<String>,
     /// The firmware's product UUID, if readable (only root can read it).
     pub product_uuid: Option<String>,
@@ -60,13 +58,12 @@ impl Machine {
         }
     }
 
-    /// Returns true if the machine can be identified with certainty.
+    /// Returns true if the machine can be recognised after a reboot: both ids are known, outside a container.
     pub fn is_certain(&self) -> bool {
         self.machine_id.is_some() && self.product_uuid.is_some() && !self.in_container
     }
 }
 
-/// Returns the kernel's boot id, which changes with each reboot.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
@@ -83,7 +80,8 @@ struct Stored {
     directory: Option<FileId>,
 }
 
-/// Returns true if the stored id is from this directory, and certainly from this machine or this boot.
+/// Returns true if `stored` was written for this directory on this machine. If the machine cannot be
+/// identified reliably, it must also have been written during this boot.
 fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     let same_boot = stored.boot_id == machine.boot_id;
     // After a reboot compare only the inode, since device numbers can change.
@@ -93,9 +91,10 @@ fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     same_directory && same_facts && (machine.is_certain() || same_boot)
 }
 
-/// Returns the data id of the locked directory `dir`, which becomes `new` if the stored id is invalid here. A
-/// failed write is only logged, since a drone with a full disk must still supervise its backends. The next
-/// start then generates another id, which at worst makes the backends' keys expire.
+/// Returns the id by which controllers recognise the locked data directory `dir`. Stores `new` as the id if
+/// there is none, or if it may be from another directory or machine. A failed write is only logged, since a
+/// drone with a full disk must still supervise its backends. The next start then generates another id, which
+/// at worst makes the backends' keys expire.
 pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<String> {
     let before = read(&dir.join(FILE))?;
     let directory = file_id(&fs::metadata(dir.join("backends"))?);
@@ -121,7 +120,7 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
     Ok(stored.data_id)
 }
 
-/// Returns the data id that the next drone would keep, if any. Read-only, so it needs no lock.
+/// Returns the stored data id if a drone started on `dir` would reuse it. Read-only, so it needs no lock.
 pub fn kept(dir: &Path, machine: &Machine) -> io::Result<Option<String>> {
     let Some(stored) = read(&dir.join(FILE))? else { return Ok(None) };
     let directory = fs::metadata(dir.join("backends")).map(|meta| file_id(&meta));

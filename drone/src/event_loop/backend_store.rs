@@ -51,8 +51,8 @@ impl BackendsDir {
         Ok(names)
     }
 
-    /// Creates an empty journal for each backend whose files were deleted (as by a restore) while its guard
-    /// runs. The backend then counts as damaged and is killed, and a resent spawn cannot start it twice.
+    /// Creates an empty journal for each running guard whose directory was deleted, as by restoring a backup.
+    /// That journal counts as damaged, so the backend is killed, and a resent spawn cannot start it twice.
     pub(crate) fn recreate_deleted(&self) -> io::Result<()> {
         // The kernel shows a guard's standard error like this once its log is deleted.
         let deleted_log = format!("{GUARD_LOG} (deleted)");
@@ -91,8 +91,8 @@ impl BackendsDir {
             .and_then(|()| rename_no_replace(&aside, &dir))
             .and_then(|()| Ok(File::open(self.path())?.sync_all()?));
         if let Err(CreateError::Io(_)) = made {
-            // Move the directory away, so that the backend does not appear to have started. Unlike a removal,
-            // a rename works when file descriptors have run out.
+            // The directory may already have its final name, which would mark the backend as started. Rename
+            // it back: unlike a removal, a rename works when file descriptors have run out.
             let _ = fs::rename(&dir, &aside);
         }
         if made.is_err() {
@@ -114,7 +114,7 @@ impl BackendsDir {
     pub fn look(&self, backend: &str) -> io::Result<Found> {
         let dir = self.path().join(backend);
         if !lstat(&dir)?.is_some_and(|meta| meta.is_dir()) {
-            // Drones create only directories here, so no backend was started under this name.
+            // A backend's entry is always a directory, so anything else means that it was never started.
             return Ok(Found::default());
         }
         // Check the lock before reading the outcome: a guard writes the outcome before it releases the lock.
@@ -136,7 +136,8 @@ impl BackendsDir {
     }
 
     /// Marks a backend as finished by renaming its journal. There is no fsync, so at worst the backend's end
-    /// is reported twice. Removes the termination request last, since it must outlast the journal.
+    /// is reported twice. Removes the `END` file last, or a crash could leave a journal whose backend's
+    /// termination request is lost.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));
@@ -158,7 +159,6 @@ fn make_aside(aside: &Path, record: &Record) -> io::Result<()> {
     File::open(aside)?.sync_all()
 }
 
-/// Renames `aside` to `dir`, failing if `dir` exists.
 fn rename_no_replace(aside: &Path, dir: &Path) -> Result<(), CreateError> {
     match renameat2(AT_FDCWD, aside, AT_FDCWD, dir, RenameFlags::RENAME_NOREPLACE) {
         Ok(()) => Ok(()),

@@ -88,8 +88,8 @@ impl EventLoop {
         }
         let (agent, observations) = self.open_agent_link(&backend, desired);
         let mut run = self.runner.adopt(backend.clone(), link, agent);
-        // Poll the adoption once now, so that it reads `desired` before that can change. The runtime assumes
-        // that the guard already has the first value that it reads.
+        // Poll `run` once now, so that it reads the backend's desired state before the agent can change it.
+        // The runtime assumes that the guard already knows the first state that is read.
         let over = (&mut run).now_or_never().is_some();
         let run = if over { Box::pin(async {}) } else { run };
         self.spawn_supervisor(backend, watched, run, None, observations);

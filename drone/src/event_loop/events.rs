@@ -69,7 +69,7 @@ impl EventLoop {
                 let told = link.hello.update;
                 self.links.insert(backend.clone(), *link);
                 self.step(Input::Greeted { backend: backend.clone(), told });
-                // Close the connection to the guard, unless the agent took it by adopting the backend.
+                // If the agent adopted the backend, `step` took this guard connection. Otherwise close it.
                 self.links.remove(&backend);
                 self.unexamined.remove(&backend);
                 return;

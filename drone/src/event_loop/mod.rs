@@ -43,7 +43,6 @@ pub const EVENTS_MAX: usize = 1_024;
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a stopping drone waits for final saves, after up to 36 s to end backends. systemd allows 90 s.
 const STOP_SAVE_MAX: Duration = Duration::from_secs(50);
-/// How often a stopping drone checks whether the final saves are done.
 const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
 
 #[derive(Debug, thiserror::Error)]
@@ -109,8 +108,8 @@ pub struct EventLoop {
     /// Held while old backend directories and output are being removed.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
-    /// Keeps the files of each inherited backend locked until the runtime takes the backend over. Until then
-    /// the backend may be writing to them, even if its guard is dead.
+    /// A lock on the files of each backend left by an earlier drone, held until the runtime supervises or
+    /// kills that backend. Until then the backend may be writing to them, even if its guard is dead.
     unexamined: HashMap<String, BackendWatch>,
     is_stopping: bool,
     /// Whether to exit without waiting for final saves. Set by a reload or by a second stop signal.
@@ -184,7 +183,7 @@ impl EventLoop {
         Self { commands: Commands::new(is_allowed.then(|| Arc::clone(&self.runtime))), ..self }
     }
 
-    /// Returns a watch on the summary of the drone's backends that the session needs.
+    /// Returns a watch on the backends' digest and renewal margin, for the session's handshake and timeouts.
     pub fn holdings(&self) -> watch::Receiver<Holdings> {
         self.holdings.subscribe()
     }

@@ -58,7 +58,8 @@ impl EventLoop {
     }
 }
 
-/// Forwards a backend's observations, and probes its readiness once it has started. `before_ready` runs after a successful probe.
+/// Forwards the runtime's reports about a backend to the event loop. Once the backend has started, also polls
+/// it until it is ready, then awaits `before_ready`, and then reports it as ready.
 pub(super) async fn pass_on(
     prober: Arc<Prober>,
     mut before_ready: Option<BoxFuture<'static, ()>>,
@@ -67,7 +68,8 @@ pub(super) async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // Scan this machine's TCP tables for connections, until an observation names the backend's own namespace.
+    // Look for the backend's connections in this machine's TCP tables, until `ConnectionsAt` redirects that
+    // to the backend's own network namespace.
     let mut target = ScanTarget { pid: None, port: prober.address.port() };
     loop {
         let observation = tokio::select! {

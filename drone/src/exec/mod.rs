@@ -31,9 +31,8 @@ use tokio_util::sync::CancellationToken;
 const COMMANDS_MAX: usize = 64;
 /// Capacity of the channel between a command and its output buffer.
 const PIECES_MAX: usize = 4;
-/// Timeout for starting a command's process, during which the backend cannot be paused for a save.
+/// Timeout for starting a command's process. A start keeps saves from freezing the backend's processes.
 const START_MAX: Duration = Duration::from_secs(6);
-/// Timeout for the save that follows a command's exit.
 const SAVE_MAX: Duration = Duration::from_secs(600);
 /// How often a running command marks its backend as in use, each time for [`AWAKE_MS`].
 const AWAKE_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,7 +115,7 @@ impl Command {
             self.sizes.send_replace(size);
         }
         let until = Instant::now() + POLL_TIMEOUT;
-        // Only small requests wait for the input lock. Large ones fail at once, so they do not pile up.
+        // Give a large request no time to wait for the input lock, so that large payloads do not pile up.
         let locked_by = if given.data.len() > CHUNK_BYTES_MAX { Instant::now() } else { until };
         let mut input = timeout_at(locked_by, self.input.lock()).await.map_err(|_| busy())?;
         let offset_before = input.offset;
@@ -139,7 +138,7 @@ impl Command {
         let until = Instant::now() + POLL_TIMEOUT;
         let mut output = timeout_at(until, self.output.lock()).await.map_err(|_| busy())?;
         let next = output.read(after, share_bytes, until).await?;
-        // Hold the lock while sending, so that retried queries do not each queue a copy of the response.
+        // Keep `output` locked while sending, or each retry of this query would queue a copy of the response.
         to.send(Ok(ExecReply::Output(next))).await;
         Ok(())
     }
@@ -186,7 +185,7 @@ impl Command {
         }
     }
 
-    /// Runs `work`, and returns only when the client closes the command or stops polling for its output.
+    /// Drives `work`. Returns when the client closes the command or stops polling it, not when `work` ends.
     async fn attend(&self, work: impl Future<Output = ()>) {
         let run = async {
             work.await;

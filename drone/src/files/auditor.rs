@@ -11,7 +11,7 @@ const SLICE_MAX: Duration = Duration::from_millis(20);
 const AUDIT_PAUSE: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Auditor {
-    /// The audit's time budget accrues from this moment, at 1/[`SHARE`] of the elapsed time.
+    /// When the audit last ran, or its pause ends. Its next run may last 1/[`SHARE`] of the time since then.
     since: Instant,
 }
 

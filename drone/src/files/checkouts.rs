@@ -24,7 +24,6 @@ pub(super) struct Checkouts {
     backends: BackendsDir,
     /// When each version of code was last needed. Locked during eviction.
     used_at: Mutex<HashMap<CodeVersion, Instant>>,
-    /// When this process last checked each version's files for damage.
     checked_at: Mutex<HashMap<CodeVersion, Instant>>,
 }
 
@@ -107,7 +106,7 @@ impl Checkouts {
         if expired(&mut self.used_at.lock()).is_empty() {
             return Ok(());
         }
-        // A backend that starts after this call keeps its code too, because `find` updates `used_at`.
+        // `needed` misses a backend that starts later. Its code is safe too, as `find` updates `used_at`.
         let needed = self.needed_by_backends()?;
         let mut used_at = self.used_at.lock();
         used_at.extend(needed.iter().map(|version| (version.clone(), Instant::now())));
@@ -135,7 +134,8 @@ impl Checkouts {
     }
 }
 
-/// Replaces only the damaged entries of a checkout, since running backends have its tree mounted.
+/// Replaces the damaged entries of the code in `dir` with those from `fresh`. The directory cannot be swapped
+/// as a whole, since running backends have it mounted.
 fn repair(dir: &Path, fresh: &Path) -> io::Result<()> {
     let damage = damage_in_checkout(dir);
     if let Some(first) = damage.first() {

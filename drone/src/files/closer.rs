@@ -1,4 +1,5 @@
-//! The closer: a task that retries the final save of a key without a backend, until its record is closed.
+//! The task that saves a key's files after its backend has ended. It retries until the Raft state records
+//! that nothing is left to save.
 
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
@@ -15,7 +16,7 @@ use tracing::{debug, info, warn};
 
 /// Backoff for failed uploads. They are retried forever, since the working copy may be the only copy.
 const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
-/// How often the key's files record is polled, to notice quickly that another drone is waiting for the key.
+/// How often the key's entry in the Raft state is polled, to notice soon that another drone wants the key.
 const POLL: Duration = Duration::from_secs(1);
 /// Time between checks of the file store while a key's start waits for its final save.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,7 +34,8 @@ pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
     true
 }
 
-/// Retries closing the working copy until it is closed. A new backend of the key aborts this task.
+/// Retries the final save of the key's files until they are marked as fully saved, both on disk and in the
+/// Raft state. A new backend of the key aborts this task.
 async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
     keeper.loaded.cancelled().await;
     let KeyConfig { namespace, name: key, .. } = &slot.key;
@@ -90,14 +92,15 @@ pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Res
     Ok(result.await.map_err(|_| Failure::NotYet("a backend has the key's files"))??)
 }
 
-/// If restarts keep interrupting a key's saves, waits until its final save has succeeded or failed.
+/// Delays a backend's start if restarts of its key keep interrupting the saves of the key's files. Waits
+/// until the previous backend's files are saved, or that save has failed.
 pub(super) async fn wait_for_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
     let is_behind = keeper.slot(key).working_copy.lock().is_behind();
     if !is_behind || keeper.health.usable().is_err() {
         return;
     }
     info!(key.namespace, key = key.name, "start delayed for a save that restarts keep interrupting");
-    // Probe the store meanwhile: a probe detects an unresponsive store much sooner than a large upload.
+    // Stop waiting if a test write to the store fails. That shows an outage sooner than a large upload does.
     let store_fails = async {
         loop {
             sleep(PROBE_INTERVAL).await;

@@ -75,7 +75,7 @@ async fn put(keeper: &FilesKeeper, piece: &ObjectPiece) -> Result<()> {
     let name = parse_name(&piece.object)?;
     let whole = keeper.relayed_objects.lock().add(piece, Instant::now())?;
     let Some(data) = whole else { return Ok(()) };
-    // Before storing part 0, the manifest that completes a save, check that this cluster owns the store.
+    // Part 0 is the manifest, which completes a save. Write it only if this cluster owns the store.
     if name.part == 0 {
         let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
         keeper.health.check_owner(&Tenant::of(&log), Duration::ZERO).await?;

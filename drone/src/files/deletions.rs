@@ -7,7 +7,8 @@ use holdfast_api::KeyConfig;
 use std::sync::Arc;
 use tracing::info;
 
-/// Discards set-aside copies whose key's files were deleted, for the key `only` or for all keys.
+/// Discards the unusable working copies that were kept for the operator, if their key's files have since been
+/// deleted. With `only`, checks just that key.
 pub(super) async fn drop_deleted(keeper: &FilesKeeper, only: Option<&KeyConfig>) -> Result<()> {
     let copies = Arc::clone(&keeper.copies);
     let mut set_aside = blocking(move || copies.list_set_aside()).await?;
@@ -15,7 +16,7 @@ pub(super) async fn drop_deleted(keeper: &FilesKeeper, only: Option<&KeyConfig>)
         .retain(|(_, key, _)| only.is_none_or(|it| it.namespace == key.namespace && it.name == key.name));
     for (dir, key, written) in set_aside {
         let logged = match keeper.read(&key).await {
-            // Leave this set-aside working copy alone, since the key's files have moved to another store.
+            // The key's files have moved to another store, so keep this working copy for the operator.
             Err(Failure::Refused(_)) => continue,
             read => read?,
         };

@@ -26,7 +26,6 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-/// Interval between runs of a maintenance task while it has work left.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Backoff between checks of an unusable store.
@@ -40,7 +39,8 @@ const POSTPONED_MS: u64 = 24 * 3_600_000;
 /// Delay before a disk sync, so that a restart or small final save can finish before the disk gets busy.
 const SYNC_DELAY: Duration = Duration::from_millis(500);
 
-/// Adds the store to the drone's `condition` and starts maintenance. Never blocks the adoption of backends.
+/// Starts the background tasks for keys' files, and adds the file store to the `condition` that the drone
+/// reports. Returns at once, so that it never delays the adoption of running backends.
 pub fn start_keeper(
     settings: FilesSettings,
     data_dir: &DataDir,
@@ -87,7 +87,8 @@ fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
 }
 
 /// Repeatedly starts the final saves of keys that have no backend. `knows_all_notes` is false if some working
-/// copy's metadata was unreadable, so that the copy may be newer than the store.
+/// copy's metadata was unreadable. That copy may be newer than the store, so the drone then never tells the
+/// controllers that it has reported all its unsaved keys.
 async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -99,7 +100,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
             debug!("cannot ask for unsaved files: {failure}");
             matches!(failure, Failure::NoReply(_))
         });
-        // Forget the in-memory state of keys that have no working copy and that no task is using.
+        // Drop the in-memory entry of each key that has no files on this disk and that no task refers to.
         keeper.slots.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || !slot.working_copy.lock().may_be_forgotten(Instant::now())
         });
@@ -133,7 +134,7 @@ async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result
     Ok(is_busy)
 }
 
-/// Checks the store's owner at each new epoch, and retries with backoff while the store is unusable.
+/// In each new session, checks that this cluster owns the store. Retries with backoff if the store fails.
 async fn keep_store_checked(keeper: Arc<FilesKeeper>) {
     let mut sessions = keeper.link.session.subscribe();
     let mut problems = keeper.health.problem.subscribe();
@@ -164,7 +165,8 @@ async fn check_store(keeper: &FilesKeeper) -> Result<()> {
     keeper.health.check_owner(&Tenant::of(&log), Duration::MAX).await
 }
 
-/// Periodically deletes discarded working copies, and reports set-aside ones and any lack of inotify watches.
+/// Periodically deletes discarded working copies. Also reports to the controller how many unusable copies are
+/// kept for the operator, and whether inotify watches are running short.
 async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     let mut was_failing = false;
     loop {
@@ -186,7 +188,8 @@ async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Applies the deletions of keys' files that this drone missed while it had no session.
+/// Discards the unusable working copies that were kept for the operator, once their key's files are deleted.
+/// Checks periodically and in each new session, since the drone may have missed a deletion.
 async fn keep_following_deletions(keeper: Arc<FilesKeeper>) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -199,7 +202,7 @@ async fn keep_following_deletions(keeper: Arc<FilesKeeper>) {
 
 async fn keep_collecting(keeper: Arc<FilesKeeper>) {
     loop {
-        // Add jitter, so that the drones of a store do not collect the same keys at the same time.
+        // Add jitter, so that drones that share a store do not garbage-collect the same keys at once.
         sleep(COLLECT_INTERVAL / 4 + jittered(COLLECT_INTERVAL, rand::random())).await;
         if let Err(failure) = collect(&keeper).await {
             debug!("cannot delete old saves: {failure}");
@@ -207,7 +210,7 @@ async fn keep_collecting(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Deletes the objects that no kept save needs, one key at a time.
+/// Garbage-collects the store, one key at a time: deletes the objects that only expired saves refer to.
 async fn collect(keeper: &FilesKeeper) -> Result<()> {
     let log = keeper.link.ask(FilesQuery::Collections {}).await?;
     let keys = if log.is_owner { &log.keys[..] } else { &[] };

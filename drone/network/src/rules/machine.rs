@@ -35,7 +35,6 @@ pub fn delete(table: &str) -> String {
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
-/// Returns a script that replaces the drone's table on the machine.
 pub fn table(layout: &Layout, facts: &MachineFacts, ports: &BTreeMap<u16, SocketAddr>) -> String {
     let name = machine_name(layout.id);
     let machine = layout.machine();

@@ -17,7 +17,7 @@ pub const OPEN_PORTS: &str = "open_ports";
 /// The router's end of its link to the machine.
 pub const UPLINK: &str = "uplink";
 
-/// The group of network links whose backends may open no connection. Every new link starts in it.
+/// The interface group, which selects firewall rules, of new links and of backends that may not connect out.
 pub const GROUP_CLOSED: u32 = 0;
 /// The group of network links that are about to be deleted.
 pub const GROUP_DELETED: u32 = 1;
@@ -138,7 +138,6 @@ table inet {TABLE} {{
     )
 }
 
-/// Returns a script that replaces the egress list of a link group.
 pub fn egress(group: u32, destinations: &[Destination]) -> String {
     let chain = format!("inet {TABLE} egress_{group}");
     let rules = each(destinations, |Destination { network, ports }| {
