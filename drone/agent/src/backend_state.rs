@@ -161,7 +161,6 @@ struct End {
     reason: TerminationReason,
 }
 
-/// The states of one backend, from `scheduled` to `terminated`.
 #[derive(Debug)]
 pub struct Lifecycle {
     address: SocketAddr,
@@ -228,7 +227,7 @@ impl Lifecycle {
             Observation::SoftDeadline if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::KeyExpired);
             }
-            // Unless the termination's reason was recorded on disk, it is lost. Assume an external request.
+            // An earlier drone process began this end. Unless it stored a reason, assume that a client asked.
             Observation::EndAsked if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::External);
             }
@@ -266,7 +265,8 @@ impl Lifecycle {
         changes
     }
 
-    /// Returns the failure message, with any warning that the command looks wrong if that may be the cause.
+    /// Returns the failure message. It includes the runtime's warning about a suspicious command if the
+    /// backend never became ready, and either timed out or exited abnormally by itself.
     fn explanation(&self) -> Option<String> {
         let warning = self.warning.as_ref().filter(|_| self.status_alive < BackendStatus::Ready);
         match (warning, self.end_reason().or(self.failure), &self.problem) {

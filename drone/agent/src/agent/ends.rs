@@ -46,21 +46,21 @@ impl Agent {
         self.note_end(id, kind, reason, end.kill_at);
     }
 
-    /// Gracefully terminates a backend that has failed its liveness check. No [`TerminationReason`] exists
-    /// for that, so it reports an internal error with `problem` as the message.
+    /// Gracefully terminates a backend that has failed its liveness check. The reported reason is
+    /// `InternalError`, since there is no more specific one, and the message is `problem`.
     pub(super) fn not_live(&mut self, id: &str, problem: String, now: i64) {
         let watched = self.backends.get_mut(id).filter(|backend| matches!(backend.phase, Phase::Watched));
         if watched.and_then(|backend| backend.lifecycle.as_mut()).is_some_and(|life| life.blame(problem)) {
             let (kind, reason) = (TerminationKind::Soft, TerminationReason::InternalError);
             let kill_at = self.grace_until(id, now);
             self.end(id, End { kind, reason, kill_at }, now);
-            // Record the termination on disk, or the next drone would attribute it to a client.
+            // Store the reason, or after a restart the drone would report that a client asked for the end.
             self.note_end(id, kind, reason, kill_at);
         }
     }
 
-    /// Records a termination on disk, unless a write is in progress or the backend has no directory yet. An
-    /// unread directory is skipped too, since it may already record a harder termination.
+    /// Records a termination on disk. Does nothing while an earlier write runs, or before the backend's
+    /// directory is created, or read after a restart: it may already record a harder termination.
     fn note_end(&mut self, id: &str, kind: TerminationKind, reason: TerminationReason, kill_at: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if backend.noted.writing || matches!(backend.phase, Phase::Preparing { .. } | Phase::Unread) {

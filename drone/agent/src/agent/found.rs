@@ -99,7 +99,8 @@ impl Agent {
         self.carry_out(id, Changes { states, end: None }, now, now);
     }
 
-    /// Defers spawns of this inherited backend's key until its renewal is answered or it has ended.
+    /// Defers spawns of this inherited backend's key until the backend's lease is renewed or refused, or the
+    /// backend has ended.
     fn delay_spawns(&mut self, id: &str, record: &Record) {
         let key = (record.key.namespace.clone(), record.key.name.clone());
         if let Some(backend) = self.backends.get_mut(id) {
@@ -304,7 +305,7 @@ impl Agent {
             }
             return;
         }
-        // Without a journal record, the backend's key is unknown, so it is left to expire unreported.
+        // The key is unknown without a journal record, so drop the backend unreported. The key expires.
         self.effects.push(Effect::Forget { backend: id.to_owned() });
         self.drop_finished(id, now);
     }

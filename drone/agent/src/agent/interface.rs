@@ -77,7 +77,6 @@ pub enum CreateFailure {
     },
 }
 
-/// An accepted request to start a backend.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Spawn {
     pub backend: String,
@@ -90,7 +89,6 @@ pub struct Spawn {
     pub options: RunOptions,
 }
 
-/// An action that the event loop must carry out.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
     /// Send this message to the current session's controller.

@@ -511,8 +511,8 @@ impl Agent {
             self.watch_connections(id);
         }
         if failed || (exited && !ends_softly) {
-            // The backend has failed or exited, so stop renewing its key. After an exit during a soft
-            // termination, renewals continue, since the grace period needs the key.
+            // The backend has failed or exited, so stop renewing its key. The exception is an exit during a
+            // soft termination, since the key must stay held for the rest of the grace period.
             self.keeper.ending(id, TerminationKind::Hard);
         }
         if gone {
@@ -520,7 +520,6 @@ impl Agent {
         }
     }
 
-    /// Starts polling the connections of a backend that has become ready.
     fn watch_connections(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (Some(token), Some(scan_target)) = (backend.token, backend.effective_scan_target()) else {

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 pub(super) const RELOAD_MS_MAX: i64 = 240_000;
 /// A backend's start counts as slow once a reload has waited this long for it.
 pub(super) const QUICK_START_MS: i64 = 5_000;
-/// During a reload, a spawn is left to the drone's next process only if its soft deadline is this far off.
+/// A reloading drone leaves a spawn to its next process only if more than this remains to the soft deadline.
 const DEFERRED_LEASE_MS_MIN: i64 = 3 * QUICK_START_MS;
 
 /// A reload that waits for starting backends. All times are drone time.

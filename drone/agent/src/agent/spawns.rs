@@ -53,7 +53,7 @@ impl Agent {
             return;
         }
         if self.stopping.is_some() {
-            // Let the spawn be resent or expire. A refusal would be forgotten when this drone restarts.
+            // Ignore the spawn, so it is resent or expires. A restarted drone would forget having refused it.
             debug!(backend = id, "spawn ignored: this drone is stopping");
             return;
         }
@@ -88,7 +88,7 @@ impl Agent {
             }
             Verdict::TooLate => {
                 let reason = TerminationReason::KeyExpired;
-                // Remember the refusal, since a resent spawn may have later deadlines and must not start.
+                // Remember that the spawn was too late: a resend with later deadlines must not start.
                 if !self.admission.remember_early_end(id, reason, lease, now) {
                     return;
                 }
@@ -143,7 +143,7 @@ impl Agent {
     }
 
     /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never arrive.
-    /// Call it only if the backend never reported a state. Otherwise it may have run and lost its directory.
+    /// The backend must never have reported a state: one that has may have run, and lost its directory.
     pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
         let has_trace = self.backends.contains(id)
             || self.admission.has_accepted(id)
@@ -218,7 +218,7 @@ impl Agent {
                     backend = id,
                     "not started: duplicate spawn, since the backend's directory or guard exists"
                 );
-                // Acknowledge the duplicate without a report: the original's end is reported or unknown.
+                // Only acknowledge. The first backend with this id was reported as ended, or may still run.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }

@@ -1,20 +1,17 @@
 //! Tracks a key's unsaved changes, so that they reach the store however often its backends restart.
 //!
-//! A backend's start does not wait for the previous backend's saves, so it can set them back in two ways:
+//! A backend's start does not wait for the previous backend's saves, which delays them (a *setback*):
 //!
-//! | the save | what the start does to it |
-//! | --- | --- |
-//! | of the running backend | its upload continues uncommitted, and the next save reuses its blocks |
-//! | the final one | it is cancelled, since it reads the directory as it goes |
+//! - A periodic save finishes its upload but is not committed. The next save reuses its blocks.
+//! - The final save is cancelled, since it reads the directory while the new backend would write to it.
 //!
-//! After [`SETBACKS_MAX`] such setbacks without a commit, a start waits for the final save.
+//! After [`SETBACKS_MAX`] setbacks without a commit, a start waits for the final save.
 
 use holdfast_types::files::SaveId;
 use std::time::Instant;
 
 pub(super) const SETBACKS_MAX: u32 = 2;
 
-/// The state of a key's changes since they were last fully saved.
 #[derive(Default)]
 pub struct Backlog {
     pub since: Option<Instant>,

@@ -45,7 +45,7 @@ enum ClosePhase {
 pub struct WorkingCopyClose {
     /// Whether an upload may be attempted. False during the backoff after a failed one.
     is_due: bool,
-    /// The store's epoch and the record of the key's files, as this attempt has read them.
+    /// The store's epoch (its count of owners) and the key's files record, as read by this attempt.
     compared: Option<(u64, FilesRecord)>,
     phase: ClosePhase,
 }
@@ -105,8 +105,8 @@ impl WorkingCopyClose {
             }
             (CloseUnused(review, verdict), Ok(_)) => self.close_unused(copy, review, verdict?.is_some()),
             (Reopen(review), Ok(_)) => {
-                // In the current epoch, the files are reopened only to replace a damaged save. Do not do that
-                // while a backend holds the key.
+                // If the files record is up to date, this drone asks to write the files only to replace a
+                // damaged save. That must wait until no backend holds the key.
                 if review.logged.is_current() && review.logged.held_by.is_some() {
                     return Err(Failure::NotYet("the damaged save is replaced once the key is free"));
                 }
@@ -141,7 +141,7 @@ impl WorkingCopyClose {
                 Err(failure)
             }
             // The upload failed but a test write worked, so the store may be nearly full. Another drone would
-            // do no better, so report `Pending`. Unlike `Failing`, that keeps the key on this drone.
+            // do no better, so report the problem as `Pending`: `Failing` would let the key move.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
@@ -188,14 +188,15 @@ impl WorkingCopyClose {
         self.emit(copy.find_backend(), ClosePhase::Vacate(logged))
     }
 
-    /// Saves a working copy with the key's latest files. Reopens the files record if it is of an older epoch.
+    /// Saves a working copy that has the key's latest files. If the files record predates the store's current
+    /// owner, first registers this drone as the files' writer again.
     fn close_home(&mut self, copy: &WorkingCopy, review: Review) -> NextEffects<()> {
         let logged = &review.logged;
         let mut effects = review.report_reboot(copy);
         if !logged.is_current() {
             return self.emit(effects, ClosePhase::Reopen(review));
         }
-        // Update the epoch in the copy's metadata, in case the reply to an earlier `Reopen` was lost.
+        // If the reply to a `Reopen` was lost, the copy's metadata still has the old store epoch. Fix that.
         if copy.opened().is_some_and(|opened| opened.epoch != logged.log.epoch) {
             let update = copy.note_update(review.head_id(), Some(logged.record.generation));
             effects.push(FilesEffect::WriteNote(update));
@@ -208,7 +209,7 @@ impl WorkingCopyClose {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
-        // After a cluster restore, the store may have a later save than the files record. Commit that save.
+        // A files record restored from a backup may lack the store's latest save. Commit that save.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
         if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));
@@ -240,7 +241,7 @@ impl WorkingCopyClose {
         }
         let mut effects = Vec::new();
         if record.has_save_problem(Failing) && !copy.has_disk_failed {
-            // Clear the `Failing` report before uploading, or another drone may take over the key's files.
+            // While the problem is `Failing`, the key may move to another drone, so change it to `Pending`.
             effects.push(FilesEffect::Heal(Tenant::of(&logged.log)));
             effects.extend(logged.report(Pending, "the store has failed, and the save is being repeated"));
         }

@@ -33,8 +33,8 @@ pub enum CodeRetention {
 }
 
 impl CodeRetention {
-    /// Returns those of `versions` that have expired. Each is paired with the time of its last use, and never
-    /// expires if that is after `now`.
+    /// Returns the code versions that may be deleted. `versions` pairs each with the time of its last use. A
+    /// version with a time after `now` is always kept.
     pub fn expired(&self, mut versions: Vec<(CodeVersion, Instant)>, now: Instant) -> Vec<CodeVersion> {
         versions.sort_by_key(|(version, used_at)| Reverse((*used_at, version.save)));
         let mut ranks: HashMap<String, usize> = HashMap::new();

@@ -20,7 +20,7 @@ pub enum FilesEffect {
     Read,
     /// Reads the record like `Read`, but with a short timeout.
     ReadBriefly,
-    /// Reads the record of the key's files ahead of a write, and fails unless this cluster owns the store.
+    /// Like `Read`, but fails if this cluster is not the store's owner, which alone may write saves to it.
     ReadOwned,
     /// Proposes a change of the files record in the given epoch. Yields `Logged` even if it is refused.
     Propose(u64, FilesChange),
@@ -37,13 +37,14 @@ pub enum FilesEffect {
     FindBackend(String),
     /// Checks whether a write of the last backend may still be in flight, unless that is already known.
     CheckStrayWriters,
-    /// Counts that a backend started before the key's pending save was done, unless an upload is running.
+    /// Counts, in `Backlog::setbacks`, a backend start that delays the key's pending save. Does nothing while
+    /// an upload is running.
     CountSetback,
     /// Forgets any pending save and its upload, and deletes the working copy or sets it aside.
     GiveUp {
         is_unsaved: bool,
     },
-    /// Checks the store's owner, and yields the key's `Save` with the largest id.
+    /// Yields the key's newest `Save` in the store. Fails unless the given cluster owns the store.
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
@@ -61,7 +62,8 @@ pub enum FilesEffect {
     Heal(Tenant),
     /// Fails if the store is known to have another owner.
     FailIfDisowned,
-    /// Uploads a copy of the given parent save, as a save of kind `Resume`, and yields that `Save`.
+    /// Records that the key lost its unsaved writes and resumed from the given save: uploads a copy of that
+    /// save with the kind `Resume`, and yields the new `Save`.
     UploadMarker(Generation, Option<SaveId>),
     /// Uploads the whole working copy as a save of kind `End`. Yields that `Save`, or none if it is skipped.
     UploadFinal(SavePlan),
@@ -95,7 +97,8 @@ impl From<Logged> for FilesEvent {
     }
 }
 
-/// The cluster on whose behalf the drone uses the store: identified by its id if known, or else by `epoch`.
+/// The cluster for which the drone uses the store. If `cluster_id` is unknown, `epoch` identifies it, since
+/// that number grows whenever the store gets a new owner.
 #[derive(Debug, Clone)]
 pub struct Tenant {
     pub cluster_id: Option<String>,
@@ -124,7 +127,7 @@ pub struct SavePlan {
 /// The record of one key's files, as read from the Raft log.
 #[derive(Debug)]
 pub struct Logged {
-    /// The controller's reply, with its list of keys taken out.
+    /// The controller's reply, such as the store's epoch. The key's entry has moved to the fields below.
     pub log: FilesReply,
     pub record: FilesRecord,
     pub held_by: Option<u64>,
@@ -158,7 +161,6 @@ impl Logged {
         if self.record.has_save_problem(kind) { vec![] } else { vec![self.apply(save_problem)] }
     }
 
-    /// Plans a save on top of the key's last committed one.
     pub(super) fn plan(&self) -> SavePlan {
         let FilesRecord { generation, is_damaged, format, .. } = self.record;
         let tenant = Tenant { epoch: generation.epoch, ..Tenant::of(&self.log) };
@@ -172,7 +174,8 @@ impl Logged {
         }
     }
 
-    /// Returns the effect that finds the key's latest save in the store, if the record is of an older epoch.
+    /// Returns the effect that finds the key's latest save in the store, if the files record predates the
+    /// store's current owner and so may be stale. Otherwise returns no effect.
     pub(super) fn find_head(&self) -> Vec<FilesEffect> {
         if self.is_current() { vec![] } else { vec![FilesEffect::FindLargest(Tenant::of(&self.log))] }
     }

@@ -58,7 +58,8 @@ impl Failure {
     }
 }
 
-/// The retry state of an operation on files. The timeout starts at the first failure, not during a download.
+/// Decides whether to retry an operation on files. The timeout counts from the first failure that needs a
+/// wait, so a long download before it does not use the timeout up.
 pub struct Retry {
     timeout: Duration,
     changes: u32,

@@ -40,7 +40,8 @@ impl Review {
         self.logged.record.is_open_at(&copy.boot.data_id)
     }
 
-    /// Returns the store's last save if the files record lags behind it, as after a restore of the cluster.
+    /// Returns the key's last save if it proves that the writer named in the files record has finished or
+    /// been replaced. That can happen when the record was restored from a backup.
     pub(super) fn outdating_head(&self) -> Option<Save> {
         self.head.filter(|head| head.outdates(self.logged.record.generation))
     }
@@ -73,7 +74,7 @@ impl Review {
                 copy.may_be_open = true;
                 effects = self.report_reboot(copy);
             }
-            // Keep the copy marked as open if the files record is from an older epoch and may need reopening.
+            // If the files record may be from a backup, keep the copy's open mark: it may need a `Reopen`.
             let opened = if self.logged.is_current() { None } else { copy.opened() };
             let update = copy.note_update(self.head_id(), opened);
             effects.push(FilesEffect::WriteNote(NoteUpdate { is_verified: true, ..update }));
@@ -101,16 +102,17 @@ impl Review {
         })
     }
 
-    /// Discards an unusable working copy, or else returns its verdict. Reports a loss if the key's unsaved
-    /// files should be on this drone but are not. Call it before any download, which would hide that loss.
+    /// Returns how the working copy relates to the last save, or `None` if it is absent or gets discarded as
+    /// unusable. Reports a loss if this drone should have the key's unsaved files but does not. Call this
+    /// before any download, which would hide that loss.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // A power loss may have corrupted the copy, and a files record restored from a backup may not
-            // name this drone. Reopen the record in the current epoch, so that the loss can be reported.
+            // A power loss may have corrupted the copy, but a files record from a backup may not show this
+            // drone as the writer. Register as the writer first, so that the loss can be reported.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
@@ -126,8 +128,8 @@ impl Review {
             && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
-            // The record shows the files as open, but the copy equals the last save, as after the record was
-            // restored from a backup. Close the files without a new save.
+            // The files record says that this drone may have unsaved writes, as a restored record can, but
+            // the copy equals the last save. Mark the files as fully saved, without a new save.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }

@@ -64,13 +64,13 @@ impl DiskSpace {
         AMOUNTS.map(|amount| amount(self.free) < amount(self.critical()))
     }
 
-    /// Returns the loss of free space that triggers a check for a key to stop when the disk is nearly full.
+    /// Returns how far free space may drop on a nearly full disk before all keys' sizes are measured again.
     fn step(&self) -> Usage {
         self.reserve.map(|reserve| reserve / 32)
     }
 
-    /// Returns the space that downloads may use if `cached` is evicted: at least a quarter of the free space.
-    /// That includes most of the reserve, so that a key stopped for its size can restart and clean up.
+    /// Returns the space that downloads may use once `cached` is evicted: all but a quarter of the reserve,
+    /// and at least a quarter of what is free. So a key that filled the disk can restart and clean up.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
@@ -144,7 +144,8 @@ impl DiskTrend {
         is_due
     }
 
-    /// Picks the key to stop for filling the disk, if the keys' `growths` explain most of the lost space.
+    /// Picks the fastest-growing key to stop, if the disk is critically full and the keys' `growths` add up
+    /// to more than half of the drop in free space.
     pub fn end_round(&mut self, space: DiskSpace, growths: &[Usage]) -> RoundResult {
         let lost = self.free_at_baseline.minus(space.free);
         let culprit = AMOUNTS.into_iter().zip(self.criticals).find_map(|(amount, was_critical)| {
@@ -177,7 +178,6 @@ impl KeyLimits {
     }
 }
 
-/// The measured size and the allowance of a running backend's directory.
 #[derive(Debug)]
 pub struct KeyUsage {
     limits: KeyLimits,
@@ -186,7 +186,7 @@ pub struct KeyUsage {
     used: Option<Usage>,
     /// The doubled limit of a directory that started oversized, and when that allowance ends.
     clean_up: Option<(Usage, Instant)>,
-    /// The directory's size from which its growth is counted when the disk fills up.
+    /// An earlier size of the directory. Only growth beyond it counts when picking a key to stop.
     at_baseline: Option<Usage>,
     /// The value of [`DiskTrend::consumed`] before this directory was last measured.
     consumed_then: Usage,
@@ -252,7 +252,6 @@ impl KeyUsage {
         Some(format!("its directory has grown to {used} {unit}, and files.{name} is {limit}"))
     }
 
-    /// Returns the directory's growth since `at_baseline` was measured.
     pub fn growth(&self) -> Usage {
         self.used.zip(self.at_baseline).map(|(used, before)| used.minus(before)).unwrap_or_default()
     }

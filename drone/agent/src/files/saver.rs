@@ -21,8 +21,8 @@ use tracing::{debug, info, warn};
 /// crashing may never run for a whole save interval.
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
-/// Maximum pause after failing to read the files, in multiples of the failed attempt's duration. It is
-/// shorter while a request waits for the save.
+/// Caps the backoff after a save failed on a disk error or a size limit, in multiples of the time that the
+/// attempt took. The next constant is the cap while a request waits for the save.
 const COOLDOWN_FACTOR_MAX: u32 = 32;
 const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 
@@ -70,13 +70,12 @@ enum PassPhase {
     Stop,
 }
 
-/// The state machine that saves one running backend's files.
 pub struct Saver {
     key: KeyConfig,
     generation: Generation,
     interval: Duration,
     phase: PassPhase,
-    /// When the current save pass began, and whether requests wait for it.
+    /// When the current save pass began. `is_awaited` tells whether any request is waiting for that pass.
     began: Instant,
     is_awaited: bool,
     /// The earliest and the latest start of the next save pass.
@@ -88,7 +87,8 @@ pub struct Saver {
     is_damaged: bool,
     /// A file system sync has been requested since the files last changed.
     is_flushed: bool,
-    /// The value of `WorkingCopy::may_be_unchanged` before this upload, restored if nothing is written.
+    /// Whether the files had needed no save since the backend started, before this upload. Copied back to
+    /// `WorkingCopy::may_be_unchanged` if the upload finds no change.
     was_unchanged: bool,
     failures: u32,
 }
@@ -162,7 +162,7 @@ impl Saver {
             }
             Scan => (Read, vec![SaverEffect::Scan { is_exact: self.is_awaited }]),
             Read if !event.is_yes() => {
-                // Sync the file system only once the files are idle, or each save would cost a sync.
+                // Sync only once, when a periodic scan finds no change, or each save would cost a sync.
                 let flushes = !self.is_awaited && !std::mem::replace(&mut self.is_flushed, true);
                 (Commit(None), if flushes { vec![SaverEffect::Flush] } else { vec![] })
             }
@@ -186,8 +186,8 @@ impl Saver {
                 (Upload, Vec::from_iter(check.map(SaverEffect::Common)))
             }
             Upload if event.is_yes() => {
-                // The working copy was rolled back. Forget which saves this process made, so that the copy is
-                // set aside even if the backend writes to it again.
+                // The working copy is older than the last save. Forget which saves this process made, so that
+                // the copy is moved aside, and not saved, even if the backend writes to it again.
                 copy.own_saves = Some(Vec::new());
                 return Err(Failure::Outdated);
             }
@@ -216,8 +216,8 @@ impl Saver {
                 (Respond(Ok(())), vec![SaverEffect::NoteCommit(save)])
             }
             Respond(result) => self.respond(copy, result, now),
-            // Report the failed save as `Pending`. `Failing` would offer the files to another drone, which
-            // cannot take them while this backend holds the key.
+            // Report the problem as `Pending`, which keeps the key here. `Failing` would invite another drone
+            // to take the key's files, which it cannot do while this backend holds the key.
             Report(failure) => {
                 let logged = event.logged()?;
                 let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));

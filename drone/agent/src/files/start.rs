@@ -11,14 +11,13 @@ use holdfast_types::files::{
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
 
-/// How long a start waits for other drones, in ttls of its key. Taking over from a failing drone takes 1 ttl.
+/// How long a start waits for other drones, in key ttls. Moving files off a drone that cannot save takes one.
 const TIMEOUT_TTLS: u32 = 3;
-/// The minimum timeout for preparing a key's files. It covers taking them from a failing drone (a minute),
-/// and the wait for drones to report unsaved files after a take-over of the store (up to one ttl).
+/// The minimum timeout for preparing a key's files. It covers moving them off a drone that cannot save (a
+/// minute), and waiting for drones to report unsaved files after the store changes owner (up to one ttl).
 const TIMEOUT_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
-/// The state of the files on which a backend starts.
 #[derive(Debug, Clone, Copy)]
 pub struct Prepared {
     generation: Generation,
@@ -206,7 +205,7 @@ impl WorkingCopyStart {
     fn open_note(&mut self, copy: &mut WorkingCopy, opened: &Logged) -> NextEffects<Prepared> {
         let record = &opened.record;
         let has_stray_writer = copy.vacancy().is_some_and(|it| it.has_stray_writer == Some(true));
-        // A record with a problem needs a new save, since only a commit clears the problem.
+        // Damage or a reported save problem forces a new save, since only a commit clears either.
         let is_saved = !record.is_damaged
             && record.save_problem.is_none()
             && !has_stray_writer
