@@ -54,7 +54,7 @@ pub(crate) fn within<T: Send + 'static>(
 fn id(marker: &Path, reread_until: Instant) -> io::Result<String> {
     let created = File::create_new(marker).and_then(|mut file| {
         let written = file.write_all(format!("{}\n", random_id()).as_bytes()).and_then(|()| file.sync_all());
-        // Remove the marker if the write fails, or it would stay empty forever.
+        // Remove the new id file if the write fails, or it would stay empty forever.
         written.inspect_err(|_| drop(fs::remove_file(marker)))
     });
     loop {

@@ -49,7 +49,8 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
     symlink(NULL, dir.join(DEVICE))
 }
 
-/// Enables `docker cp`. Call this only after the guard has reported that the container started.
+/// Makes `docker cp` work by restoring the source of the permit's mount. The mount then no longer blocks a
+/// start, so call this only after the guard has reported that the container started.
 pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     match fs::remove_file(permit.with_file_name(DEVICE)) {
         // An earlier drone has already removed the device link, or created the container without it.
@@ -61,7 +62,8 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     File::create(mount).map(drop)
 }
 
-/// Undoes [`allow_copying`], which release 0.3 also ran for non-Docker containers that may still exist.
+/// Undoes [`allow_copying`], which lets a container restart on engines other than Docker. Containers started
+/// by release 0.3 may still be in that state.
 pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
     match if_there(fs::symlink_metadata(mount(dir)))? {
         Some(source) if source.is_file() => fs::remove_file(mount(dir)),

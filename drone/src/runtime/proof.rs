@@ -14,7 +14,8 @@ use tokio::task::spawn_blocking;
 use tracing::warn;
 
 /// Kills the backend's container, if any, and returns whether any process may be left. Call this once
-/// `guard.log` is unlocked. Set `asks_engine` if the caller also has the engine remove the container.
+/// `guard.log` is unlocked. Set `asks_engine` if the caller also removes the container through the engine.
+/// Only then does a backend without a recorded container id count as gone.
 pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bool) -> Left {
     let read_dirs = dirs.clone();
     let id = backend.to_owned();

@@ -12,7 +12,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::error;
 
-/// Pause between attempts to kill the backend of a panicked task.
 const KILL_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub struct Supervised {

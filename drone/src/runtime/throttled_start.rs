@@ -6,7 +6,8 @@ use holdfast_agent::Observation;
 use holdfast_files::{Load, ThrottlePermit};
 use std::sync::Arc;
 
-/// Runs a backend once the start throttle admits it. The permit is released on start, or after a short time.
+/// Runs a backend once its namespace gets a permit from the drone's limit on concurrent starts. The permit is
+/// released when the backend has started, or after a short time.
 pub(crate) async fn run_throttled(runtime: Arc<dyn Runtime>, spec: BackendSpec, agent: AgentLink) {
     let mut permit = tokio::select! {
         biased;

@@ -15,7 +15,6 @@ use tracing::{info, warn};
 /// Upper bound of [`kill_timeout`]. A guard that exceeds it is killed, which kills its backend too.
 const GUARD_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
-/// The failure message of a backend whose guard died before it.
 pub(super) const GUARD_DIED: &str = "its guard process was killed, which ends the backend";
 
 /// Returns how long a guard may take to kill its backend, given the `kill_ms` allowed in total.
@@ -55,7 +54,7 @@ impl Watcher<'_> {
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
-        // True while the latest update is not queued. Updates coalesce, so a stuck guard gets no backlog.
+        // True if `told` changed but is not yet in `unsent`. Changes merge, so a stuck guard has no backlog.
         let mut is_newer = false;
         // If the sender of desired states is dropped, the backend keeps running under its guard.
         let mut sender_lives = true;
@@ -124,7 +123,7 @@ impl Watcher<'_> {
             return said;
         }
         warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
-        // The guard may only be suspended or have closed its output. Kill it, so that it starts nothing.
+        // The guard may be alive, but suspended or with closed output. Kill it, so that it starts nothing.
         self.kill(&process);
         if let Err(e) = process.ended().await {
             warn!(backend = self.backend, "cannot wait for the guard: {e}");

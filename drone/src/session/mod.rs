@@ -41,12 +41,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use writer::{Backlog, Writer};
 
-/// Maximum interval between checks for a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// The number of checks for an overdue lease renewal within one response timeout.
 const RENEWAL_CHECKS: u32 = 6;
-/// Minimum timeout for opening a session. A controller can take 1.8 s to register the session, and giving up
-/// sooner would not stop that registration from replacing the drone's other session.
+/// Minimum timeout for opening a session. A controller can take 1.8 s to register a new session, which
+/// replaces the drone's current one. If the drone gave up sooner, it could be left with neither.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// A session that lasts this long resets the reconnect backoff.
@@ -97,9 +96,11 @@ struct Opened {
 /// A summary of the drone's backends for the session, published by the event loop after each step.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holdings {
-    /// The shortest time from any key's due renewal to its soft deadline. Session timeouts scale with it.
+    /// The least time that any key has between when its lease renewal is due and when its backend is asked to
+    /// terminate (the soft deadline). The session's timeouts scale with it.
     pub renewal_room_ms: Option<u64>,
-    /// The digest of the backends, sent in the next handshake so that the session can skip listing them.
+    /// A hash of the drone's backends. The next handshake sends it, so that a controller with the same view
+    /// can resume the session without a full list of the backends.
     pub digest: Option<BackendsDigest>,
 }
 
@@ -115,15 +116,14 @@ pub struct Session {
     holdings: watch::Receiver<Holdings>,
     /// The results of the drone's health checks, which the session reports.
     pub(crate) condition: watch::Receiver<DroneCondition>,
-    /// The backends' IP. Each handshake sends it, to ask which ports at that address proxies may still route
-    /// to. `None` once a controller has answered. Until then, no session is resumed.
+    /// The backends' IP, which each handshake sends to ask which ports there proxies may still route to.
+    /// `None` once a controller has answered. Until then, every new session must list all backends.
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// If set, the session requests the cluster's addresses and publishes them here, for isolated backends.
     pub(crate) addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
-    /// Takes the controllers' requests for a test port.
     pub(crate) test_port: Option<mpsc::Sender<TestPortRequest>>,
-    /// Handles messages about keys' files, bypassing the event loop. Each saved write needs a job and a
-    /// reply, and routing them through the loop would add two thread switches and a step of the agent.
+    /// Handles messages about keys' files without the event loop. Each write that is saved takes a request
+    /// and a reply, and routing those through the loop would add two thread switches and a step of the agent.
     pub(crate) files: Option<Arc<FilesKeeper>>,
 }
 
@@ -189,7 +189,7 @@ impl Session {
                         );
                         backoff.skip_to_max();
                     }
-                    // Only log these refusals. Switching controllers is useless, since all would refuse too.
+                    // Every controller would refuse for these reasons, so do not switch away from this one.
                     End::Socket(SocketError::Closed {
                         code: CLOSE_DECLARED_LOST | CLOSE_BAD_MESSAGE,
                         ..
@@ -230,7 +230,8 @@ impl Session {
             let Opened { url, mut socket, handshake, condition } = opened;
             info!(controller = url, name = handshake.name, resumed = handshake.resumed, "connected");
             let heartbeat_every = heartbeat_interval(handshake.lease.map(|lease| lease.renew_ms));
-            // Send a heartbeat before notifying the agent: new keys' deadlines count from the heartbeat.
+            // Send a heartbeat before the agent learns of this session, since the deadlines of the keys that
+            // the drone is then granted count from the heartbeat's time.
             if let Err(error) = send(&mut socket, self.heartbeat()).await {
                 return (url, error.into());
             }
@@ -260,7 +261,7 @@ impl Session {
             let (latest_probe, probes) = watch::channel(0);
             let probing = self.discovery.serve_probes(&url, probes, |found| {
                 if let Some(replies) = replies.upgrade() {
-                    // If the queue is full, the controller reports the missing reply.
+                    // Drop the reply if the send queue is full. The controller that asked reports it missing.
                     let _ = replies.try_send(MessageFromDrone::Reach(found));
                 }
             });
@@ -286,7 +287,8 @@ impl Session {
         self.inputs.send(Event::Session(event)).await.is_ok()
     }
 
-    /// Runs `talk`, the session at `url`, until it ends or a session with a better controller is open.
+    /// Runs `talk`, the session at `url`, until it ends or a session with another controller is open. The
+    /// drone moves if another controller is the leader, or if its lease renewals get no response in time.
     async fn until_moved(
         &self,
         url: String,
@@ -301,7 +303,8 @@ impl Session {
                 leader = self.watch_leader(&url) => (leader, true),
                 other = sleep(pause).then(|()| self.watch_renewals(&url)) => (other, false),
             };
-            // Unless renewals are overdue, switch only if the path to `other` passes large packets.
+            // If the move is only to reach the leader, first test that the network path to `other` carries
+            // large packets, so that a working session is not replaced by a broken one.
             let opening = self.open(&other, is_optional);
             tokio::pin!(opening);
             let error = tokio::select! {
@@ -311,7 +314,7 @@ impl Session {
                 },
                 end = &mut talk => return match end {
                     End::Stopping => Err((url, end)),
-                    // Opening the new session may be what ended the old one, so wait for the new session.
+                    // Registering the new session may be what closed the old one, so finish opening it.
                     _ => opening.await.map_err(|error| (other.clone(), error.into())),
                 },
             };
@@ -396,7 +399,8 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // Stop requesting routed ports. The event loop reserves them before any later spawn.
+                    // Stop asking which ports proxies still route to. The event loop delays their reuse
+                    // before it handles any later spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {
@@ -406,7 +410,7 @@ impl Session {
                 }
                 Ok(MessageToDrone::OpenTestPort { id }) => {
                     if let Some(test_port) = &self.test_port {
-                        // If the queue is full, the controller reports the missing reply.
+                        // If the task's queue is full, drop this. The controller reports the missing reply.
                         let _ = test_port.try_send(TestPortRequest { id, replies: replies.clone() });
                     }
                 }
@@ -459,7 +463,7 @@ impl Session {
         loop {
             sleep(self.first_timeout() / RENEWAL_CHECKS).await;
             if self.room_ms().is_none() {
-                // Without keys, no renewal can be outstanding.
+                // The drone holds no keys, so stop waiting for a response to any lease renewal.
                 *self.renewal_wait.lock() = RenewalWait::default();
             }
             self.discovery.set_fallback_timeout(self.first_timeout());

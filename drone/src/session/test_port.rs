@@ -33,13 +33,14 @@ pub struct TestPortRequest {
 impl TestPortRequest {
     fn reply(self, body: Result<SocketAddr, String>) {
         if let Some(replies) = self.replies.upgrade() {
-            // If the queue is full, the controller reports the missing reply.
+            // Drop the reply if the send queue is full. The controller that asked reports it missing.
             let _ = replies.try_send(MessageFromDrone::TestPort(Numbered { id: self.id, body }));
         }
     }
 }
 
-/// Starts the task that serves test port requests. `isolation` must be the same as for new backends.
+/// Starts the task that opens a test port on request. Pass the `isolation` that new backends get, so that the
+/// port is reached by the same network path as theirs.
 pub fn start(ip: IpAddr, isolation: Option<Isolation>) -> mpsc::Sender<TestPortRequest> {
     let (sender, mut requests) = mpsc::channel::<TestPortRequest>(REQUESTS_MAX);
     tokio::spawn(async move {

@@ -101,7 +101,7 @@ impl Backlog {
     fn push(&mut self, message: MessageFromDrone) {
         let now = Instant::now();
         match message {
-            // Drop a renewal request while the link is jammed. The agent retries it.
+            // Drop a renewal while the controller is late in reading an earlier one. The agent retries it.
             MessageFromDrone::RenewKeys(_) if self.queue.is_jammed(now) => {}
             MessageFromDrone::Heartbeat(_) | MessageFromDrone::RenewKeys(_) => {
                 self.urgent
@@ -114,7 +114,7 @@ impl Backlog {
             | MessageFromDrone::BackendReport(BackendReport { ref event, .. })
                 if event.state.status() == BackendStatus::Terminated =>
             {
-                // Drop the terminated backend's unsent metrics, or the controller would keep them.
+                // Drop the backend's unsent metrics. Sent after its end, they would stay at the controller.
                 self.usage.remove(&event.backend_id);
                 self.enqueue(message);
             }

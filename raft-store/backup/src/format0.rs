@@ -18,7 +18,6 @@ use holdfast_types::{
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// The [`Header::format_level`] of a backup of format 0.
 pub const LEVEL: u32 = 0;
 /// The key of the row that stores the member's id, in the Raft log's meta table. Only format 0 has it.
 pub const MEMBER: &[u8] = b"member";
@@ -30,7 +29,8 @@ pub(crate) fn header(bytes: &[u8]) -> Option<Header> {
     decode::<OldHeader>(bytes).ok().map(Into::into)
 }
 
-/// Builds a data directory's backup header. `member` is the row [`MEMBER`]; `meta` reads the meta table.
+/// Builds the backup header for a data directory of format 0. `member` is the value of the row [`MEMBER`],
+/// and `meta` returns the value of a key in the state's meta table.
 pub fn header_of_state(
     member: &[u8],
     meta: impl Fn(&[u8]) -> Result<Vec<u8>, StateError>,

@@ -61,7 +61,6 @@ pub struct Row {
     pub value: Vec<u8>,
 }
 
-/// Describes the state in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Header {
     pub cluster_id: String,
@@ -71,7 +70,7 @@ pub struct Header {
     pub index: u64,
     pub term: u64,
     pub cluster_time_ms: u64,
-    /// When the backup was made, by that member's wall clock. For display only.
+    /// When the backup was made, by the wall clock of `member`. For display only.
     pub made_at_ms: u64,
     /// Peer addresses by member id.
     pub members: BTreeMap<u64, String>,

@@ -99,7 +99,6 @@ impl<R: Read> Frames<R> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads and checks the header.
     pub fn open(mut source: R) -> Result<Self, BackupError> {
         let first = read_up_to(&mut source, BEGINNING_BYTES)?;
         if first.is_empty() || !first.starts_with(&MAGIC[..first.len().min(MAGIC.len())]) {

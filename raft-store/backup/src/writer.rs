@@ -8,7 +8,6 @@ use holdfast_tables::Table;
 use holdfast_tables::codec::{OneVersion, encode};
 use sha2::{Digest, Sha256};
 
-/// Turns rows into frames.
 pub struct Writer {
     hash: Sha256,
     rows: u64,
@@ -65,7 +64,6 @@ impl Writer {
         bytes
     }
 
-    /// Returns the last bytes of the backup.
     pub fn finish(mut self) -> Vec<u8> {
         let mut bytes = if self.payload.len() > 1 { self.close() } else { Vec::new() };
         let trailer = Trailer { sha256: self.hash.finalize().into(), rows: self.rows };

@@ -2,7 +2,7 @@
 
 use siphasher::sip::SipHasher13;
 
-/// Returns the cgroup name. Hashing `work_dir` separates equal backend ids of clusters on one machine.
+/// Returns a backend's cgroup name. It hashes `work_dir`, since two clusters here may use one backend id.
 pub(super) fn of(backend: &str, work_dir: &str) -> String {
     let hash = SipHasher13::new().hash(&[work_dir.as_bytes(), &[0xff]].concat());
     format!("holdfast-{backend}-{hash:016x}")

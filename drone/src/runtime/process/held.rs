@@ -63,7 +63,8 @@ impl Held for HeldProcesses<'_> {
         let backend = self.backend;
         match report {
             Report::Contained { init_pid } => {
-                // An earlier drone's guard replays an old report, so the pid may have been reused since.
+                // An adopted guard replays this report from the backend's start. If `init_pid` is no longer
+                // the guard's child, the init has exited, and another process may have its pid.
                 let is_gone = self.is_adopted() && guard.has_child(*init_pid).is_ok_and(|is_init| !is_init);
                 self.contained = if is_gone {
                     Contained::NamespaceGone
@@ -122,8 +123,8 @@ impl<'a> HeldProcesses<'a> {
 
     /// Kills the processes of a dead guard and waits for them.
     pub(super) async fn end(mut self) -> Left {
-        // The search below may miss processes of an earlier drone's guard: they do not become our children,
-        // so only their environment identifies them.
+        // If an earlier drone started the guard, its orphans do not become this drone's children. Without a
+        // PID namespace, the search below can find them only by their environment, so it may miss some.
         let may_miss = self.is_adopted() && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,

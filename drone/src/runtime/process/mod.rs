@@ -82,7 +82,6 @@ pub struct ProcessRuntime {
     pub(crate) mount_base: Option<PathBuf>,
     /// Every backend runs as this `USER[:GROUP]`.
     pub(crate) backend_user: Option<String>,
-    /// The fixed path and host name that backends with files see.
     pub(crate) same_machine: SameMachine,
     /// The mount point of backends' code, or `None` if they see it at its real path.
     pub(crate) code_at: Option<PathBuf>,

@@ -1,13 +1,15 @@
-//! Gives processes with files the same path and host name on every drone, so a move looks like a restart.
+//! Gives process backends that have saved files the same path to them and the same host name on every drone.
+//! To the backend, its key's move to another drone then looks like a restart.
 
 use holdfast_guard::{LAST_PID_FILE, probe_host_name};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use tracing::warn;
 
-/// The path of the files. It is the same for all keys, so that stored paths stay valid in a fork.
+/// Where a backend sees its key's files. All keys use this path, so that paths stored in the files stay valid
+/// when they are copied to another key (a fork).
 const FILES_PATH: &str = "/run/holdfast-data";
-/// The host name of backends with files. Many programs need it to resolve, and only this one does everywhere.
+/// The host name of backends with files. Many programs look it up, and only `localhost` resolves everywhere.
 const HOST_NAME: &str = "localhost";
 
 /// The path and host name for backends with files. `None` means the machine's real value.

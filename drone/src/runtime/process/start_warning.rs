@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Timeout for reading the warning, which delays the key's release and may hang on the disk.
+/// Timeout for reading the backend's output. The disk may hang, and the key is not released meanwhile.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn read(output_log: PathBuf) -> Option<String> {

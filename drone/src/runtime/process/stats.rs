@@ -21,7 +21,8 @@ const INTERVAL_FIRST: Duration = Duration::from_secs(5);
 const SCAN_VALID: Duration = Duration::from_secs(2);
 /// The length of a clock tick in `/proc`.
 const TICK_NS: u64 = 10_000_000;
-/// The processes that supervise a backend. Only the CPU time of their reaped children counts as its usage.
+/// The names of the processes that supervise a backend. Their own CPU time and memory are not counted as the
+/// backend's usage, but the CPU time of the children that they have reaped is.
 const SUPERVISORS: [&str; 3] = ["holdfast-guard", "holdfast-init", "holdfast-deputy"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

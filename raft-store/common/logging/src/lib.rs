@@ -34,7 +34,6 @@ use tracing_subscriber::filter::{LevelFilter, ParseError};
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
 /// Longest line of the log, in bytes. An error in a line may quote input of any length.
 const LINE_BYTES_MAX: usize = 16 * 1024;
-/// How long an exiting process waits for its last lines to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 /// Log targets that are always off, because they log whole messages, including tokens and passwords.
 const NEVER_LOGGED: [&str; 2] = ["tungstenite", "bollard"];
@@ -184,7 +183,7 @@ impl Write for BoundedLines {
         if line.len() <= LINE_BYTES_MAX {
             return Stderr.write(line);
         }
-        // Truncation breaks JSON, so log the abridged text as the message of a new line.
+        // A shortened JSON line would be invalid, so wrap the shortened text in a fresh log record.
         lines(&abridged(String::from_utf8_lossy(line).trim_end(), LINE_BYTES_MAX / 4));
         Ok(line.len())
     }

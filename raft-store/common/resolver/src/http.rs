@@ -7,7 +7,6 @@ use reqwest::{ClientBuilder, Url};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Minimum time between two prefetches of the same name.
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Cached;

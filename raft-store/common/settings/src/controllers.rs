@@ -29,13 +29,11 @@ pub struct ControllerAccess {
 }
 
 impl ControllerAccess {
-    /// Builds the TLS configuration from `--ca` and `--client-cert`.
     pub fn tls(&self) -> Result<ClientTls, FieldError> {
         ClientTls::new(self.ca.as_deref(), self.client_cert.as_deref())
             .map_err(|error| FieldError::new("ca or client-cert", format!("is not usable: {error}")))
     }
 
-    /// Returns `--token-file`, for a program that rereads it.
     pub fn token_file(&self) -> Option<&Path> {
         self.token_file.as_deref()
     }

@@ -33,7 +33,6 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 use toml_text::KEY_BYTES_MAX;
 
-/// The prefix of every setting's environment variable.
 const PREFIX: &str = "HOLDFAST";
 /// The conventional log filter variable. A flag may declare it as a fallback (`env = "RUST_LOG"`), which
 /// applies only if the command line, the `HOLDFAST_` variable and the file have no value.
@@ -152,7 +151,6 @@ fn as_switch(arg: Arg) -> Arg {
         .value_parser(BoolishValueParser::new())
 }
 
-/// Returns a usage error that points to `--help`.
 pub fn usage_error(problem: &(impl std::fmt::Display + ?Sized)) -> Error {
     Error::raw(ErrorKind::ValueValidation, format!("{problem}\n\nFor more information, try '--help'.\n"))
 }
@@ -217,8 +215,8 @@ fn with_defaults(
         if long == "config" {
             return arg;
         }
-        // Read the flag's `env = …` variable here, as the last fallback. If clap read it, it would override
-        // the `HOLDFAST_` variable and the settings file.
+        // A flag may name a second variable with `env = …`. Read that here, as the last fallback: if clap
+        // read it, it would override the flag's `HOLDFAST_` variable and the settings file.
         let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
         arg = arg.env(None::<&str>);
         if matches!(arg.get_action(), ArgAction::SetTrue) {

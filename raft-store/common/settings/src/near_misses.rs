@@ -1,7 +1,7 @@
 //! Detects environment variables whose names are misspelt settings.
 //!
-//! Such a name stops the program, so only close matches count. A test checks that the variables of other
-//! Holdfast programs are not mistaken for misspellings.
+//! The program refuses to start if it finds one, so only close matches count. A test checks that the
+//! variables of other Holdfast programs are not mistaken for misspellings.
 
 use super::{PREFIX, variable};
 use clap::parser::ValueSource;
@@ -18,7 +18,8 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        // Reject `HOLDFAST_CONFIG` unless this program reads it. Ignoring it could target the wrong cluster.
+        // Reject `HOLDFAST_CONFIG` if this program takes its settings file from another variable. Without the
+        // intended file, the program could connect to the wrong cluster.
         let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
         let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))
@@ -29,8 +30,8 @@ pub(crate) fn near_misses(
 /// Users wrongly expect this variable to set `--namespace`. If ignored, a command would act on the wrong key.
 pub(crate) const GUESSED_NAMESPACE: &str = "HOLDFAST_NAMESPACE";
 
-/// Returns an error line if the subcommand would ignore `guessed`, the value of [`GUESSED_NAMESPACE`]. An
-/// explicit `--namespace` is accepted, since a script may use the variable to pass it.
+/// Returns an error line if `HOLDFAST_NAMESPACE` is set, to `guessed`, but the subcommand uses another
+/// namespace. There is no error if `--namespace` is given, since a script may use the variable to pass it.
 pub(crate) fn ignored_namespace(command: &Command, matches: &ArgMatches, guessed: &OsStr) -> Option<String> {
     let mut prefix = PREFIX.to_owned();
     let mut command = command;

@@ -6,10 +6,8 @@ use std::io;
 use std::task::Poll;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The open files limit to assume if it cannot be read.
 const OPEN_FILES_DEFAULT: u64 = 1024;
 
-/// Raises the limit of open files as far as the system allows, and returns it.
 pub fn raise_open_files() -> u64 {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most).map(|()| most));

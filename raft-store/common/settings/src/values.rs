@@ -11,7 +11,6 @@ use std::str::FromStr;
 const DURATION_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("", 1)];
 
-/// Returns a parser for a string that is validated by `check`.
 pub fn checked(
     flag: &'static str,
     check: fn(&'static str, &str) -> Result<(), FieldError>,
@@ -19,7 +18,8 @@ pub fn checked(
     move |text| check(flag, text).map(|()| text.to_owned())
 }
 
-/// Parses `--lease`. Warns if `renew` is omitted: for compatibility it is then 30 s, not the usual 10 s.
+/// Parses `--lease`. Warns if it omits the `renew` interval, which for compatibility is then 30 s, and not
+/// the 10 s that apply without the flag.
 pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
     let lease: LeaseConfig = text.parse()?;
     if !text.contains("renew") {

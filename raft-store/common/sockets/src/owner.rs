@@ -32,7 +32,8 @@ fn peer_uid(socket: &SockRef<'_>) -> Option<u32> {
     };
     let peer = canonical(socket.peer_addr()).filter(|peer| peer.ip().is_loopback())?;
     let uid = SocketDiag::open(None).ok()?.owner(peer, canonical(socket.local_addr())?)?;
-    // Recheck that the connection is alive: after a reset, the lookup may have found another user's socket.
+    // Check again that the connection is alive. If it was reset before the query above, another user's socket
+    // may have taken its addresses, and `uid` would be that user's.
     socket.peer_addr().is_ok().then_some(uid)
 }
 

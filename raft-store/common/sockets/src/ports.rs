@@ -13,7 +13,8 @@ const BACKLOG: u32 = 1024;
 
 /// Reserves `address` until the result is dropped. Only [`bind`] can take it meanwhile.
 pub fn reserve(address: SocketAddr) -> io::Result<OwnedFd> {
-    // Listen briefly: that clears the kernel flag that lets any `SO_REUSEADDR` socket bind the port.
+    // Bind with a listener, and stop listening below. Listening clears the kernel's per-port flag that would
+    // let any socket with `SO_REUSEADDR` bind this port.
     let socket = Socket::from(std::net::TcpListener::bind(address)?);
     socket.set_reuse_address(false)?;
     socket.set_reuse_port(true)?;
@@ -26,7 +27,8 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Set `SO_REUSEADDR`, or an earlier process's lingering connections would block the address.
     socket.set_reuseaddr(true)?;
-    // `SO_REUSEPORT` is set only on the second attempt, so that two servers never share an unreserved port.
+    // A reserved port can be bound only with `SO_REUSEPORT`. Try without that option first, so that two
+    // servers never share a port that is not reserved.
     if socket.bind(address).is_err() {
         socket.set_reuseport(true)?;
         socket.bind(address)?;

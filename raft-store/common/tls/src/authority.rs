@@ -62,8 +62,8 @@ impl PublicKeyData for PublicKey {
 
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// Builds a CA's parameters from `purpose` and `key` alone, so that the CA can be reopened. The key id makes
-/// the name unique. With equal names, another CA's certificates would be reported as badly signed.
+/// Builds a CA's parameters from `purpose` and `key` alone, so that the CA can be reopened. Its name includes
+/// the key's id: if two CAs had one name, each would report the other's certificates as badly signed.
 fn authority(purpose: &str, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let id = hex::encode(params.key_identifier(key).into_iter().take(8).collect::<Vec<_>>());

@@ -24,7 +24,6 @@ pub struct Bundle {
     pub not_before_ms: u64,
     /// When the certificate expires, in milliseconds since 1970.
     pub not_after_ms: u64,
-    /// The distinguished name of the issuing CA.
     pub issuer: String,
     pub is_self_signed: bool,
     /// The SHA-256 of the certificate's DER, in hexadecimal.
