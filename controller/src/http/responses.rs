@@ -52,7 +52,6 @@ pub fn started_from(backend: &BackendRecord) -> StartedFrom {
 
 pub type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
 
-/// Proposes a command whose result is whether anything changed.
 pub async fn update(app: &App, command: Command, write: Write) -> Updated {
     let answer = app.propose(command, write.idempotency).await?;
     let Changed(updated) = answer.outcome.reply()?;

@@ -7,7 +7,7 @@ use holdfast_api::http::WAITED_HEADER;
 use holdfast_api::limits::{WAIT_MS_MAX, WAIT_SLICE_MS};
 
 /// The header [`WAITED_HEADER`]: how many milliseconds the client has waited in earlier attempts. A client
-/// that sends it retries if an attempt ends early.
+/// that sends it retries until its `wait_ms` is used up, so each attempt may be kept short.
 #[derive(Debug, Clone, Copy)]
 pub struct Waited(pub Option<u64>);
 

@@ -65,7 +65,6 @@ impl Ring {
     }
 }
 
-/// The writer's handle to the ring buffer.
 #[derive(Clone, Default)]
 pub struct Fanout(Arc<Mutex<Ring>>);
 
@@ -79,7 +78,8 @@ impl Fanout {
         !self.0.lock().cursors.is_empty()
     }
 
-    /// Appends `events`, keeps the last `capacity`, and wakes readers. Returns the wakeups saved by batching.
+    /// Appends `events`, keeps the last `capacity`, and wakes the matching readers. Returns how many wakeups
+    /// were avoided because a reader is woken only once for the whole batch.
     pub fn push(&self, events: Vec<FeedEvent>, capacity: usize) -> usize {
         let mut ring = self.0.lock();
         let start = ring.end();

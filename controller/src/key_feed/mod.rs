@@ -40,7 +40,6 @@ const WAKEUP_COST: Duration = Duration::from_micros(10);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 
-/// The shared ring buffers of key events and renewals.
 #[derive(Clone)]
 pub struct KeyFeed {
     store: Store,
@@ -87,13 +86,14 @@ impl KeyFeed {
         }
     }
 
-    /// Appends new events to their ring buffer before `renewed`, so that no renewal precedes its key's
-    /// acquisition. Returns how many wakeups of watches were saved by appending several events at once.
+    /// Appends the new key events first and the renewals in `renewed` second, so that no watch sees a renewal
+    /// before its key's acquisition. Returns how many wakeups of watches were avoided by batching.
     async fn round(&self, renewed: &[Arc<Renewal>]) -> Result<usize, StateError> {
         Ok(self.push_events().await? + self.push_renewals(renewed).await?)
     }
 
-    /// Appends the state's new events to the ring buffer. Returns how many reader wakeups batching saved.
+    /// Appends the state's new events to the ring buffer. Returns how many wakeups of readers were avoided by
+    /// appending several events at once.
     async fn push_events(&self) -> Result<usize, StateError> {
         let view = self.store.local().view;
         let capacity = view.cluster()?.map_or(RING_MAX, |cluster| cluster.key_events_kept.min(RING_MAX));
@@ -109,8 +109,8 @@ impl KeyFeed {
                     saved +=
                         self.events.push(records.into_iter().map(key_event).collect(), capacity as usize);
                 }
-                // Skip ahead, since the feed is too far behind, as after a snapshot. Reload only half a ring
-                // of events: enough for watches that resume after a failover, and not soon overwritten.
+                // Skip ahead: the feed is too far behind, as after a snapshot. Refill only half the ring
+                // buffer, which serves watches that resume after a failover and is not soon overwritten.
                 None => {
                     let recent = view.progress()?.key_events.saturating_sub(u64::from(capacity / 2));
                     self.events.skip_to(recent.max(next + 1));

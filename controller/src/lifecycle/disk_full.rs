@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const TRIAL_PAUSES: Backoff = Backoff::from_ms(250, 2_000);
-/// Back-off between consecutive restarts. A trial write can succeed although larger writes still fail.
+/// Back-off between consecutive restarts, since a small test write can succeed while larger writes fail.
 const RESTART_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 /// Uptime after which the restart back-off is reset.
 const RECOVERED_AFTER: Duration = Duration::from_secs(60);

@@ -1,8 +1,8 @@
 //! `--id`, `--initial-cluster` and `--lease`: forms a cluster without an operator.
 //!
-//! The member with the lowest id runs `cluster init`, or `cluster add` after a restore. The former needs
-//! every listed controller to be waiting, and the latter is run only for ids that were never used. So a
-//! member that has lost its disk cannot rejoin by itself, and waits for the operator.
+//! The member with the lowest id runs `cluster init`, which needs every listed controller to be waiting for a
+//! cluster. After a restore it runs `cluster add` instead, but only for ids that were never used. So a member
+//! that has lost its disk cannot rejoin by itself, and waits for the operator.
 
 use crate::secrets::access_secrets;
 use crate::settings::config::{Access, Settings};
@@ -14,10 +14,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long the first member waits before `cluster init`. All listed members may have empty disks although a
-/// cluster exists elsewhere. The wait lets that cluster contact this address first.
+/// How long the first member waits before `cluster init`. If all listed members have empty disks but their
+/// cluster still runs elsewhere, the wait lets that cluster contact this member, which then forms no new one.
 const INIT_DELAY: Duration = Duration::from_secs(2);
-/// Timeout of one read or membership change.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// On the member with the lowest id, runs `cluster init` once all members are waiting for it. Never returns:
@@ -63,7 +62,8 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
     Err("a running cluster has a member at this address".to_owned())
 }
 
-/// After a restore, re-adds members that the flags list. Returns only if the cluster contradicts the flags.
+/// Checks the cluster against the `expected` flags and, after a restore, adds the listed members that are
+/// missing. Returns an error if the cluster contradicts a flag, and otherwise never completes.
 pub async fn watch(store: &Store, expected: &BootstrapFlags) -> FieldError {
     if let Err(wrong) = expected.check(store) {
         return wrong;

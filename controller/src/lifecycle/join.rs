@@ -17,8 +17,8 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
         settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
     }
     let added = client.set_member(request).await.map_err(|error| error.to_string())?;
-    // Fail if `--id` is already a member's id. That member must have another data directory, since this
-    // controller stops asking to join once it is added.
+    // Fail if nothing was added because `--id` is already a member's id. That member is not this controller,
+    // which would have stopped asking to join once it was added. So it must have another data directory.
     if request.id.is_some() && !added.updated {
         return Err(format!(
             "member {} exists: if its disk was replaced, remove it, and give a new --id or none",

@@ -35,7 +35,6 @@ impl fmt::Display for Client {
     }
 }
 
-/// A per-client limit on one kind of open request at this controller.
 #[derive(Debug, Clone)]
 pub struct ClientLimit {
     shares: Shares<Client>,

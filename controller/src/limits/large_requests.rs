@@ -15,7 +15,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Largest body that is parsed without throttling.
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 /// Largest batch that is parsed without throttling. Batches are also [paced](super::pace) by size.
 const SMALL_BATCH_BYTES_MAX: usize = 64 * 1024;
@@ -24,8 +23,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Longest pause after a poll of a large request. A slower poll had another cause, such as a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
-/// The throttle's separate permit for batched lock renewals, so that other large requests cannot delay them
-/// until the locks expire.
+/// Large requests take turns through a permit. Batched lock renewals have this separate one, so that other
+/// large requests cannot delay them until the locks expire.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
 /// Returns true if the request's body may be large enough to need [`serve_throttled`].
@@ -49,7 +48,7 @@ pub async fn serve_throttled<F: Future<Output = Response>>(
 }
 
 /// Adds the size of each chunk of `body` to `read`. Yields to the scheduler when the body becomes large, so
-/// that the throttle takes effect before parsing starts.
+/// that `poll_throttled` notices the size and takes a permit before parsing starts.
 fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     Body::from_stream(body.into_data_stream().then(move |chunk| {
         let bytes = chunk.as_ref().map_or(0, |chunk| chunk.len());

@@ -34,8 +34,9 @@ impl OpenRequests {
         }
     }
 
-    /// Returns one client's slot limit: `configured`, scaled down if this controller has fewer slots than
-    /// [`OPEN_REQUESTS_MAX`]. The scaling never takes it below half of the controller's slots.
+    /// Returns how many requests one client may have open. That is `configured`, reduced in proportion if
+    /// this controller allows fewer than [`OPEN_REQUESTS_MAX`] in total, but not reduced below half of its
+    /// total.
     pub fn per_client(&self, configured: usize) -> usize {
         let fraction = configured.max(OPEN_REQUESTS_MAX / 2);
         configured.min(self.waiting_connects.max.saturating_mul(fraction) / OPEN_REQUESTS_MAX)

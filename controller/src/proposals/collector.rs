@@ -12,7 +12,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// This many log entries in flight fill the pipeline: one is syncing while the other is being sent.
 const BUSY_ENTRIES: usize = 2;
-/// How long a batch waits for the log entries in flight. It is then proposed anyway, so slow commits overlap.
+/// How long a batch waits while the pipeline is full. It is then proposed anyway, so that it does not have to
+/// wait until a slow commit has finished.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
 /// Maximum items per log entry, unless one queued value alone has more. Larger entries would delay later
 /// ones, and smaller ones would need several Raft rounds to renew a thousand backends listed one by one.

@@ -124,7 +124,7 @@ struct LeaderContact {
     applied_as_leader: u64,
     /// The highest log index that the leader has reported for any proposal.
     newest: u64,
-    /// A log index from a response that may not be applied here yet, and when it was seen.
+    /// The log index of an answered proposal that this replica may not have applied, and when it was noted.
     missing: Option<(u64, Instant)>,
 }
 
@@ -153,7 +153,8 @@ impl LeaderContact {
     /// Returns how long this replica, now at index `applied`, has lacked an entry seen in a response.
     fn behind_for(&mut self, applied: u64, now: Instant) -> Duration {
         if self.missing.is_some_and(|(index, _)| index <= applied) {
-            // Track the newest entry that this replica lacks. When it was first seen is unknown: use `now`.
+            // The tracked entry is applied. Track the newest one if it is still missing, counting from `now`,
+            // since the time at which the leader reported it is not stored.
             self.missing = (self.newest > applied).then_some((self.newest, now));
         }
         self.missing.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since))

@@ -11,16 +11,15 @@ use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a proxy's keep-alive waits to be batched.
 const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
 /// Maximum keep-alive entries in flight, so that connects cannot flood the queue that lease renewals use.
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
 /// How long a session's first heartbeat waits to be batched. Short, since placement needs it.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// A heartbeat, except a session's first, waits up to `renew_ms` divided by this to be batched. Keep the wait
-/// short: a new backend's first lease counts from its drone's last recorded heartbeat.
+/// A heartbeat, except a session's first, waits up to `renew_ms / WAITS_PER_RENEW` to be batched. A longer
+/// wait would shorten a new backend's first lease, which counts from its drone's last recorded heartbeat.
 const WAITS_PER_RENEW: u64 = 100;
-/// Caps a heartbeat's batching delay, since another drone can take the name of a drone that seems silent.
+/// Caps a heartbeat's batching delay. If a drone seems silent, another drone may register under its name.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The id of a backend in use, and an optional sender that is dropped once the use is recorded.

@@ -1,7 +1,8 @@
 //! Detects that a backend reuses the address of another drone's older backend, whose key has not expired.
 //!
-//! A drone avoids such ports if it [asks for them](crate::drones::routed_ports) on start. This check covers
-//! other cases, such as a drone at the same IP that dies later. Each session tracks the backends it has seen.
+//! A starting drone [asks which ports are still routed](crate::drones::routed_ports), and avoids them. This
+//! check covers the other cases, such as a drone at the same IP address that dies later. Each proxy session
+//! tracks the backends that it has seen.
 
 use holdfast_api::BackendStatus;
 use holdfast_state::backends::BackendRecord;

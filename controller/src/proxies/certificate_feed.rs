@@ -81,7 +81,7 @@ impl FeedPosition {
                 break;
             }
         }
-        // With nothing to send, jump to the current revision: any skipped ones belong to deleted names.
+        // If no certificate changed, advance to the latest revision. The skipped ones concern deleted names.
         if names.is_empty() {
             revision = revision.max(settings.revision);
         }

@@ -22,7 +22,7 @@ pub fn revoked(
             continue;
         };
         // A key URL is void once the access token that issued it is gone. Check that only if this replica has
-        // caught up to the URL's issue, since it may not know the access token before then.
+        // applied the log up to when the URL was issued, since it may not know the access token before then.
         let needed_issuer = issuer.filter(|_| holder.is_key_url && holder.issued_index <= *applied);
         if user.is_some_and(|user| backend.access.is_revoked(user, holder.issued_index))
             || view.is_revoked(&backend.key, user, issuer, holder.issued_index)?

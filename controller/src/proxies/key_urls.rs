@@ -186,7 +186,8 @@ async fn follow(
     }
 }
 
-/// Builds an anonymous token for a public host. It is issued now, so no earlier revocation voids it.
+/// Builds a key URL token without a user for a public host name, whose visitors need no token of their own.
+/// The token counts as issued now, so no earlier revocation voids it.
 fn token_of_host(
     point: &ReadPoint,
     names: &ClusterNames,
@@ -262,7 +263,8 @@ fn decide<R: ReadState>(
         return Ok(Next::Respond(Found::Valid { user: token.user.clone(), expires_in_ms, allowed_origins }));
     }
     let may_start = question.verb == Verb::Start;
-    // Read the key's holder before the awaited backends, so that a failure between the reads is not missed.
+    // Read the key's holder before the `awaited` backends. In the other order, a backend that fails between
+    // the two reads would leave the key free without its failure being counted.
     let prospect = catch_refusal(view.start_decision(&token.key, &token.template, &by, now_ms))?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
@@ -283,8 +285,8 @@ fn decide<R: ReadState>(
             return nowhere(NoRoute::Frozen);
         }
         Ok(StartDecision::Free(current)) => {
-            // Avoid the drones on which this template version failed to start. Avoid none if the key can fall
-            // back to its previous template version.
+            // Avoid the drones on which this template version failed to start. Make an exception if the key
+            // can fall back to its previous template version, which may well start on those drones.
             let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
             let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();
@@ -353,7 +355,7 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
 }
 
 /// Returns the reason, if any, to give up a lookup that has waited for the backends in `tried`. Repeated
-/// failures to start count only for the current template `version`, which may work even if a trial failed.
+/// failed starts count only for the current template `version`, which may work even if a newer one fails.
 fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
     // The proxy treats `Exited` like a refused connection, and retries requests that are safe to retry.

@@ -104,7 +104,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
     }
 }
 
-/// Sends a proxy its cluster's other hosts whenever a change of domain adds some.
+/// Sends a proxy the other host names of its cluster, and sends them again whenever the names change.
 async fn send_aliases(
     mut names: watch::Receiver<ClusterNames>,
     cluster: String,

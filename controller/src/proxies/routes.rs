@@ -49,8 +49,8 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {
-                // Keep `exact_host`, which refuses the route on subdomains, only if access tokens are in use.
-                // Without access tokens, namespaces are not separate tenants that need protecting.
+                // `exact_host` refuses the route on the cluster's subdomains, to protect tenants. Clear it if
+                // access tokens are not in use, since namespaces are then not separate tenants.
                 route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
                 return Ok(Ok(route));
             }
@@ -77,7 +77,8 @@ fn look<R: ReadState>(
         Token::Issued(payload) => payload.issued_index >= backend.token.index(),
     });
     let Some(backend) = backend else {
-        // Anyone can forge a static token, so do not reveal whether its backend existed.
+        // Say "ended" only for an issued token. Anyone can forge a static token that names a backend, so the
+        // response to one must not reveal whether that backend existed.
         let is_genuine = matches!(token, Token::Issued(_));
         return Ok(Route::Nowhere(if is_genuine { NoRoute::Ended } else { NoRoute::Unknown }));
     };

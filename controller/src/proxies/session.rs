@@ -44,7 +44,7 @@ use tokio::sync::broadcast::{self, error::RecvError};
 
 /// Maximum concurrent route lookups. High, so that lookups for starting backends cannot block others.
 const LOOKUPS_MAX: usize = ROUTES_AWAITED_MAX;
-/// Maximum responses sent for one token that was requested repeatedly during its lookup.
+/// Each request for a token whose lookup is in progress gets its own copy of the response, up to this many.
 const ANSWERS_PER_LOOKUP_MAX: usize = 64;
 /// Maximum keep-alives that wait for a linearizable read because this replica does not know their backend.
 const UNKNOWN_KEEP_ALIVES_MAX: usize = 1024;
@@ -55,7 +55,6 @@ const MISSED_MAX: usize = 4096;
 /// Maximum pending save requests. A proxy sends at most one per backend.
 const SAVES_MAX: usize = 20_000;
 const IN_USE_MAX: usize = 1024;
-/// Minimum time between two warnings of one kind about refused requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct ProxySession {
@@ -69,9 +68,9 @@ pub struct ProxySession {
     /// Ensures that only one check for revoked connections at a time occupies a blocking thread.
     in_use_turn: Arc<Mutex<()>>,
     withheld_warned_at: Option<Instant>,
-    /// The lookups in progress, by token.
     lookups: HashMap<String, Lookup>,
-    /// Limits route lookups per host. The proxy cannot do that, since lookups outlive cancelled requests.
+    /// Limits the route lookups per host name. The proxy cannot enforce this limit, since a lookup continues
+    /// here after the visitor's request is cancelled.
     host_shares: Shares,
     no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
@@ -149,8 +148,8 @@ impl ProxySession {
             unknown_keep_alives: 0,
             certificate_requests: VecDeque::new(),
             is_certificate_in_flight: false,
-            // Start with a future that never wakes. `FuturesUnordered` yields whenever it has polled all of
-            // its futures, so otherwise a lone save request would needlessly wake another thread.
+            // Add a future that never completes. `FuturesUnordered` yields once it has polled all of its
+            // futures, which would needlessly wake another thread if a save request were the only one.
             in_flight: FuturesUnordered::from_iter([pending().boxed()]),
             changed_backends: app.wakeups.changed_backends(),
             followed_until_ms: app.store.local().now_ms,
@@ -223,7 +222,7 @@ impl ProxySession {
         self.resume(token, Search::default());
     }
 
-    /// Starts or resumes the search for `token`, which must be in `lookups`.
+    /// Starts or resumes finding the route for `token`, which must already have an entry in `lookups`.
     fn resume(&mut self, token: String, mut search: Search) {
         let (app, proxy) = (self.app.clone(), self.proxy.clone());
         self.in_flight.push(Box::pin(async move {
@@ -266,7 +265,8 @@ impl ProxySession {
         Ok(())
     }
 
-    /// Returns the reason to withhold `route` from this proxy, if any (invariant 5).
+    /// Returns why this proxy may not get `route`, if so. A route whose responses wait for saves needs a
+    /// proxy that can delay responses, and whose cluster name matches exactly (invariant 5).
     fn withhold(&mut self, route: &RouteInfo) -> Option<NoRoute> {
         route.save_token?;
         if !self.proxy.holds_responses {
@@ -380,7 +380,7 @@ impl ProxySession {
                 {
                     let verb = Question::parse(&token).map(|question| question.verb);
                     if verb == Some(Verb::Start) {
-                        // The proxy waits, and asks again until the key has another backend.
+                        // Tell the proxy to wait. It repeats the lookup until the key has a new backend.
                         self.send_wait_reason(&token, NoRoute::Ending);
                         self.lookups.remove(&token);
                         self.remove(found.backend_id.clone());

@@ -20,17 +20,16 @@ use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-/// Pause between asking two drones or proxies to probe, so that their TLS handshakes are spread out.
+/// Pause between asking two drones or proxies to test their connections, to spread out their TLS handshakes.
 const STAGGER: Duration = Duration::from_millis(4);
 const STAGGER_TOTAL_MAX: Duration = Duration::from_secs(4);
-/// Timeout for a probe's reply. A probe takes up to 5 s, and may queue behind another.
+/// Timeout for a drone's or proxy's connectivity test, which takes up to 5 s and may queue behind another.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(11);
 /// Timeout for another member's connectivity check: [`STAGGER_TOTAL_MAX`], [`REPLY_TIMEOUT`] and a margin.
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(16);
-/// Maximum probes kept from one reply.
+/// Maximum tested URLs kept from one reply of a drone or proxy, and maximum members kept per URL.
 const PROBES_MAX: usize = 128;
 const TEXT_CHARS_MAX: usize = 256;
-/// Capacity of the channel for one program's replies to path tests.
 const PATH_REPLIES_MAX: usize = 8;
 
 /// Truncates text from a drone or proxy, and strips its control characters.
@@ -69,7 +68,7 @@ struct ProberRegistry {
 }
 
 impl Probers {
-    /// Registers a connected drone or proxy for connectivity probes, until the result is dropped.
+    /// Registers a drone or proxy as available for connection tests, until the result is dropped.
     pub fn enter(&self, program: ProbingProgram) -> Prober {
         let (latest, replies) = watch::channel(Numbered { id: 0, body: Vec::new() });
         let mut registry = self.0.lock();
@@ -118,7 +117,7 @@ impl Probers {
     }
 }
 
-/// The handle through which a session delivers the probe results of its drone or proxy.
+/// The handle through which a session delivers the results of its drone's or proxy's connection tests.
 #[derive(Debug)]
 pub struct Prober {
     all: Probers,

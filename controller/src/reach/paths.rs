@@ -48,7 +48,6 @@ pub struct PathStepResult {
     paths: ProxyPaths,
 }
 
-/// The drones and proxies to test.
 pub struct PathTest {
     /// The members whose drones are tested.
     pub drones_at: BTreeSet<u64>,

@@ -1,4 +1,4 @@
-//! Decides from a drone's or proxy's probes whether it can reach all voters.
+//! Decides from the connection tests that a drone or proxy has run whether it can reach all voters.
 
 use super::{ProbingProgram, ReachSurvey};
 use holdfast_api::reach::{ProgramReach, ReachVerdict, UrlProbe};
@@ -29,8 +29,8 @@ impl Voter {
     }
 }
 
-/// Returns a working URL that may be a load balancer, and so may reach more voters than the probes saw. If
-/// any voter is reachable directly, a URL counts as a balancer only if several members answered at it.
+/// Returns a working URL that may be a load balancer, which could lead to more voters than the tests reached.
+/// If some voter's own URL works, a URL counts as a balancer only if several members answered at it.
 fn balancer<'a>(voters: &[Voter], probes: &'a [UrlProbe]) -> Option<&'a str> {
     let mut working = probes.iter().filter(|probe| probe.problem.is_none());
     let is_one_members =

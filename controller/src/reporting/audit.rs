@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
-/// Capacity of the queue of unwritten lines.
 const WAITING_MAX: usize = 1024;
 /// How long a stopping controller waits for the queue to be flushed.
 const LAST_LINES_MAX: Duration = Duration::from_secs(1);

@@ -4,7 +4,6 @@ use holdfast_api::certificates::CertificateState;
 use holdfast_api::health::Health;
 use std::collections::BTreeMap;
 
-/// Maximum faulty certificates named in the metrics.
 pub const FAULTS_SHOWN_MAX: usize = 50;
 
 #[derive(Debug, Clone)]

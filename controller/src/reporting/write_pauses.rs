@@ -1,7 +1,7 @@
 //! Tracks when a write last succeeded at this controller, and the pauses of writes since it started.
 //!
-//! An idle leader writes a tick each second, so silence means that writes fail. A controller that was only
-//! partitioned sees from the missed entries that the others went on, and lists no pause.
+//! Even an idle leader writes each second, so silence means that writes fail. A controller that was merely
+//! cut off lists no pause: the entries that it receives later show that the cluster kept writing.
 
 use holdfast_api::http::WritePause;
 use holdfast_api::time::WallTime;
@@ -17,7 +17,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 pub const KEPT_MAX: usize = 50;
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// After this long without a write, propose a no-op tick, since an idle leader of release 0.7 may write none.
+/// After this long without a write, propose a no-op entry to test whether writes work. An idle leader of
+/// release 0.7 may write nothing by itself.
 const PROBE_AFTER: Duration = Duration::from_millis(1_500);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -43,8 +44,8 @@ impl WriteHistory {
                 return;
             }
             // The pause is the elapsed real time minus the time in which the cluster served. Cluster time
-            // measures the latter, as it stands still without a leader. But it jumps after a pause under an
-            // unchanged leader, so subtract those jumps (`gaps_ms`).
+            // measures the serving time, since it stops while there is no leader. If writes pause under one
+            // leader, however, cluster time jumps over the pause, so subtract those jumps (`gaps_ms`).
             let advanced_ms = applied.cluster_time_ms.saturating_sub(before.cluster_time_ms);
             let served_ms = advanced_ms.saturating_sub(applied.gaps_ms.saturating_sub(before.gaps_ms));
             let elapsed_ms = u64::try_from((now - self.written_at).as_millis()).unwrap_or(u64::MAX);
@@ -75,8 +76,8 @@ impl SeenWrites {
         loop {
             polls.tick().await;
             let may_lag = self.0.lock().applied.is_none();
-            // Confirm the quorum with a read before proposing a no-op entry. Otherwise a partitioned leader
-            // would append that entry, which would hide the outage.
+            // Confirm the quorum with a read before proposing a no-op entry. A leader without a quorum would
+            // still append that entry, and its timestamp would later make the outage look like uptime.
             if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
             {
                 continue;
