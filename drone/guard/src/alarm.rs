@@ -11,8 +11,8 @@ const READ_MS_MAX: i64 = 2;
 
 /// A POSIX timer, which children don't inherit.
 ///
-/// The time is absolute, so a pause while it is being set cannot delay the alarm. The calls bypass the C
-/// library, where libfaketime would mistake the time for wall-clock time.
+/// The alarm time is absolute, so it fires on time even if the process is paused while setting it. Raw system
+/// calls bypass libfaketime, which tests preload and which would take that time for wall-clock time.
 #[derive(Debug)]
 pub struct Alarm(libc::c_int);
 
@@ -45,7 +45,8 @@ impl Alarm {
     }
 }
 
-/// Returns how far the kernel's clock is ahead of [`boot_ms`], rounded down. It is 0 without libfaketime.
+/// Returns how many milliseconds the kernel's `CLOCK_BOOTTIME` is ahead of [`boot_ms`], rounded down. They
+/// differ only in tests, where libfaketime shifts `boot_ms`.
 fn shift_ms() -> i64 {
     let kernel_ms = || {
         let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };

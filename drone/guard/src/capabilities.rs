@@ -51,9 +51,9 @@ fn reduce_to(kept: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Drops all capabilities except `kept`, and sets `no_new_privs`. A change of user alone would keep the
-/// ambient capabilities of a drone that is not root. The bounding set stays, or the kernel would refuse to
-/// execute programs with file capabilities, such as `ping`.
+/// Drops all capabilities except `kept`, and sets `no_new_privs`. Switching users is not enough: if the drone
+/// is not root, that keeps its ambient capabilities. Leaves the bounding set alone, since the kernel would
+/// otherwise refuse to execute programs with file capabilities, such as `ping`.
 pub(crate) fn keep_only(kept: u64) -> io::Result<()> {
     set_no_new_privs()?;
     reduce_to(kept)
@@ -78,8 +78,8 @@ pub(crate) fn withhold_for_mounts() -> io::Result<()> {
     withhold(DAC_READ_SEARCH | SYS_PTRACE | SYS_ADMIN)
 }
 
-/// Drops the network capabilities if the drone runs with a restricted set, as under its systemd unit.
-/// Backends of an unrestricted root drone keep them, since they may rely on them.
+/// Drops `CAP_NET_ADMIN` and `CAP_NET_RAW` if the drone has `CAP_NET_ADMIN` but not `CAP_SETPCAP`, as under
+/// its systemd unit. The backends of a full root drone keep both, since they may rely on them.
 pub(crate) fn withhold_for_network() -> io::Result<()> {
     let [low, _] = current()?;
     let permitted = u64::from(low.permitted);

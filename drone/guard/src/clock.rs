@@ -20,10 +20,10 @@ pub fn boot_ms() -> i64 {
 
 /// A one-shot timer on `CLOCK_BOOTTIME`.
 ///
-/// The timer may fire early, but never late except for scheduling: the caller reads the clock and rearms it.
-/// It uses *relative* times, because libfaketime in tests shifts the clock but not the kernel's timers. It is
-/// armed for half the remaining time, so that a faked rate costs only a few milliseconds, and armed again if
-/// the machine was suspended after the clock was read.
+/// The timer may fire early, so the caller must read the clock and rearm it. Only scheduling can make it
+/// late. It uses *relative* times, because libfaketime in tests shifts the clock but not the kernel's timers.
+/// It is armed for half the remaining time, so that a clock that libfaketime speeds up makes it only
+/// milliseconds late. It is armed again if the machine was suspended after the clock was read.
 #[derive(Debug)]
 pub struct BootTimer {
     fd: TimerFd,

@@ -22,7 +22,6 @@ use std::process::{Command, Stdio};
 /// The mount points of cgroup v2: alone, or beside v1.
 pub(crate) const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// The cgroup that contains a command and all its descendants.
 #[derive(Debug, Clone)]
 pub struct ControlGroup {
     dir: PathBuf,
@@ -79,9 +78,8 @@ impl ControlGroup {
             .inspect_err(|_| remove_subtree(&self.dir))
     }
 
-    /// Starts a shell that kills the group once this process and its forks have exited.
-    ///
-    /// `kill -9 $(pidof holdfast)` selects by executable, so it kills the guard and the watchdog at once, but misses the shell.
+    /// Starts a shell that kills the group once this process and its forks have exited. Unlike the guard and
+    /// the watchdog, a shell survives `kill -9 $(pidof holdfast)`, which selects by executable.
     fn start_shell(&self) -> io::Result<()> {
         let (input, kept_open) = io::pipe()?;
         let output = File::options().write(true).open(self.dir.join("cgroup.kill"))?;

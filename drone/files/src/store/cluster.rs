@@ -1,10 +1,10 @@
 //! The client of the built-in store. Drones and the command line reach the store through the API of any one
 //! controller. Uploads of code use the same protocol, whatever the store is.
 //!
-//! Requests stay with one controller while it works. A slow request may be the link's fault, so it only
-//! triggers a readiness probe: the client switches if its controller fails the probe and another passes. A
-//! transfer that makes progress is never moved. Failures are not recorded in the shared member list, since a
-//! full disk must not move the drone's session.
+//! Requests stay with one controller while it works. A slow request may be the network's fault, so it only
+//! triggers a readiness check: the client switches if its controller fails the check and another passes. A
+//! transfer that makes progress is never moved. The drone's session chooses its controller from the same
+//! member list. Failures here are not recorded in that list, or a full disk would make the session move too.
 
 use crate::store::connection::{CONNECT_TIMEOUT, MeteredClient, SendError};
 use crate::store::error::{FilesError, Result};
@@ -65,7 +65,7 @@ pub(crate) struct Controllers {
     transfers: MeteredClient,
     link: Arc<Link>,
     access: ClusterAccess,
-    /// The path prefix of the routes `object` and `objects`.
+    /// The URL path under which a controller serves this store's `object` and `objects` endpoints.
     prefix: Arc<str>,
     choice: Arc<Mutex<Choice>>,
     /// Held during a readiness probe, so that only one runs at a time.
@@ -182,7 +182,8 @@ impl Controllers {
         body.map(|_| controller).map_err(drop)
     }
 
-    /// Probes the controller at `url` whenever it is silent. Resolves once another controller is chosen.
+    /// Resolves once a controller other than `url` is chosen. Whenever `url` has sent nothing for `QUIET`,
+    /// checks which controller is ready, and switches if another one answers first.
     async fn replaced(&self, url: &str) {
         loop {
             sleep(QUIET).await;

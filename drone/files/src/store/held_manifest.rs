@@ -1,7 +1,7 @@
 //! Holds a small save in memory, so that the drone can send it in the same message that commits the save.
 //!
-//! Only a save that consists of its manifest alone is held back. A larger one must be complete in the store
-//! even if its backend ends first, or the next save could not reuse its data.
+//! Only a save that consists of its manifest alone is held back. A save with packs uploads its manifest too,
+//! so that the next save can reuse those packs even if the backend ends before the commit.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

@@ -252,8 +252,8 @@ fn host_of(uri: &http::Uri) -> String {
     uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or("the store").to_owned()
 }
 
-/// Classifies an error in reading a response's body. A stalled body is retryable, since the store is alive.
-/// In contrast, a stall before the response is final, since that request has already been sent twice.
+/// Classifies an error in reading a response's body. A stalled body is retried, since the store has
+/// responded. A request that gets no response at all is not, since hedging has already sent it twice.
 fn body_error(host: &str, error: &SendError) -> HttpError {
     match error {
         SendError::Stalled(stall @ Stall::Silent(_)) => {

@@ -123,7 +123,8 @@ impl Store {
         *self.stats.lock()
     }
 
-    /// Returns true if a request is in flight. A request has a timeout, but reports progress only at its end.
+    /// Returns true if a request is in flight. A caller that watches for stalls can count that as progress,
+    /// since a request has its own timeout, and reports progress only when it ends.
     pub fn is_busy(&self) -> bool {
         self.waiting.receiver_count() > 0
     }

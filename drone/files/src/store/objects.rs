@@ -94,7 +94,8 @@ pub trait Objects: Send + Sync {
     /// Writes an object, and returns once it is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
-    /// Writes the manifest that completes a save. Use [`Self::put`] for a manifest needed only for its data.
+    /// Writes the manifest that completes a save. Use [`Self::put`] for an older save's manifest that is
+    /// copied only because a later save uses the chunks in it.
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.put(folder, name, pieces).await
     }

@@ -3,8 +3,9 @@
 //! A cluster claims a store by writing an object named after an epoch and itself. Claims are never changed or
 //! deleted, so no conditional write is needed: if two clusters claim one epoch, neither is the owner.
 //!
-//! A backup records its retention in an object that looks like a foreign claim of epoch 0. Release 0.5 thus
-//! refuses to write to the backup, whose generations it would delete, but can still restore from it.
+//! A backup records its retention period in an object that looks like another cluster's claim of epoch 0.
+//! That stops release 0.5 from writing to the backup, which would delete the saves kept from earlier backup
+//! runs. Release 0.5 can still restore from it.
 
 use crate::store::Store;
 use crate::store::error::{FilesError, Result};
@@ -13,8 +14,8 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
-/// The name prefix of the object that records a backup's retention. Release 0.5 refuses to write to such a
-/// backup and prints this name, so the name tells the operator to upgrade.
+/// The name prefix of the object that records a backup's retention period. Release 0.5 refuses to write to
+/// such a backup and prints the object's name, so the name is worded as advice to upgrade.
 const RETENTION_PREFIX: &str = "00000000000000000000-upgrade-holdfast-to-continue-this-backup-";
 
 /// The owner of a store: the cluster that has claimed the largest epoch.
@@ -102,9 +103,9 @@ impl Store {
         Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
     }
 
-    /// Records a backup's retention in an object's name. Release 0.5 refuses to write to a backup with such a
-    /// name unless the source store has it too, as it does after a restore by 0.5. The name therefore
-    /// includes `epoch`, which each restore raises, so that the next name differs from the restored one.
+    /// Records a backup's retention period in an object's name, which also stops release 0.5 from writing to
+    /// the backup. That release accepts a name that the source store has too, as it does after a restore by
+    /// 0.5. So the name includes `epoch`, which each restore raises, to differ from any restored name.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;

@@ -43,8 +43,8 @@ impl Faults {
         self.has_worked = true;
     }
 
-    /// Records a failure, and returns whether to retry. `own_since` is this request's copy of the outage's
-    /// start time, which stays set when another request succeeds, so that this request's retries still end.
+    /// Records a failure, and returns whether to retry, which depends on the outage's length. The request
+    /// keeps the outage's start in `own_since`, so that other requests' successes cannot prolong its retries.
     fn note_failure(&mut self, kind: RequestKind, own_since: &mut Option<Instant>, now: Instant) -> bool {
         let since = *own_since.get_or_insert(*self.since[kind as usize].get_or_insert(now));
         let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_OUTAGE_MAX } else { OUTAGE_MAX };

@@ -18,8 +18,8 @@ const MEDIUM_BYTES_MAX: u64 = 512 << 10;
 const SHARE_BYTES_PER_SECOND: u64 = 128 << 10;
 /// Extra concurrent transfers, which keep the link busy while others wait for a response.
 const SPARE_TRANSFERS: usize = 2;
-/// The limit on concurrent large transfers until the link's rate is known. A single save never reaches it,
-/// since its buffer holds fewer packs.
+/// The initial limit on concurrent large transfers, until the link's rate has been measured. One save alone
+/// never reaches it, since the memory that a save may use holds fewer packs.
 const FIRST_LIMIT: usize = 8;
 /// A transfer that has been moving data for this long counts as limited by the link.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
@@ -30,12 +30,12 @@ const REORDER_WINDOW: Duration = Duration::from_secs(1);
 /// A transfer without progress for this long stops counting against the concurrency limit.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 const ADVANCING_MAX: Duration = Duration::from_secs(10);
-/// The slowest rate that an upload's timeout allows for. Progress cannot always be observed, since a proxy
-/// may acknowledge all data before forwarding it.
+/// An upload's timeout grows by the time that its bytes take at this rate. A slow upload may show no
+/// progress, since a proxy may acknowledge all data before forwarding it.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// How long the peer may leave the socket's backlog unacknowledged.
 const UNDELIVERED_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time limit of a transfer that progresses very slowly. Each byte transferred adds a millisecond.
+/// A transfer fails as too slow after running for this long, plus a millisecond per byte transferred.
 const TRICKLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +80,7 @@ struct Flow {
     first_moved_at: Option<Instant>,
     moved_at: Instant,
     moving_time: Duration,
-    /// The last progress of this transfer, or of a transfer that it may be queued behind.
+    /// When this transfer last made progress, or another transfer that it may be queued behind did.
     alive_at: Instant,
     advancing_until: Instant,
 }
@@ -205,9 +205,8 @@ impl Traffic {
         }
     }
 
-    /// Adapts the queue's limit to its throughput during the finished transfer `id` of size `bytes`.
-    ///
-    /// Only time spent moving data can lower the limit, since a slow server does not imply a slow link.
+    /// Adapts the queue's limit to its throughput during the finished transfer `id` of size `bytes`. Only
+    /// time spent moving data can lower the limit, since a slow server does not imply a slow link.
     pub fn note_success(&mut self, id: u64, bytes: u64, now: Instant) {
         let Some(flow) = self.running.get(&id) else { return };
         let Some(queue) = flow.queue else { return };

@@ -83,7 +83,7 @@ impl KeyStore {
         objects: &[Object],
         new: &NewSave,
     ) -> Result<Vec<ObjectName>> {
-        // For a running backend's saves, query each object, since listing all its objects takes minutes.
+        // A running backend saves so often that listing the key's objects takes minutes. Query each one.
         let sizes: Vec<Option<u64>> = if [source.kind, new.kind].contains(&SaveKind::Running) {
             self.sizes(objects.iter().map(Object::name)).await?
         } else {

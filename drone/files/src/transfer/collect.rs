@@ -25,7 +25,8 @@ pub struct Garbage {
 
 impl KeyStore {
     /// Deletes the [garbage](Self::garbage) older than `anchor`, a save that was the key's latest at least an
-    /// hour ago, for as long as this cluster owns the store. Returns [`Garbage::more_in_ms`].
+    /// hour ago. Stops with an error once this cluster no longer owns the store. Returns how many
+    /// milliseconds remain until the next retained save expires, if there is one.
     pub async fn collect(
         &self,
         anchor: SaveId,
@@ -53,9 +54,9 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Finds deletable objects older than the save `anchor`. Keeps all that is needed by `anchor`, by the
-    /// saves that it retains at `as_of_ms`, by later saves, and by the checkpoints in `named`. The caller
-    /// must have read `named` after `anchor` was committed.
+    /// Finds deletable objects older than the save `anchor`. An object stays if it is needed by `anchor`, a
+    /// later save, an earlier save that `anchor` still retains at `as_of_ms`, or a checkpoint in `named`. The
+    /// caller must have read the key's checkpoints (`named`) after `anchor` was committed.
     pub async fn garbage(
         &self,
         anchor: SaveId,
@@ -75,7 +76,7 @@ impl KeyStore {
         };
         kept.retain(|(save, _)| present.contains(&save.id));
         for (save, _) in &kept {
-            // If the manifest is damaged, keep all objects up to its save: it may be repaired and need any.
+            // A damaged manifest may be repaired and may need any object up to its save, so keep all those.
             if !self.spare(save.id, &mut garbage).await? && save.kind != SaveKind::Delete {
                 garbage.retain(|object| object.save > save.id);
             }
@@ -87,9 +88,9 @@ impl KeyStore {
                 garbage.retain(|object| object.save > id);
             }
         }
-        // Keep the old objects that saves after `anchor` use, since a restore may refer to a save that has
-        // expired since. Ignore damaged manifests, which would block collection forever. Read only the first
-        // and last save under each fencing token, since the saves between them use no other old objects.
+        // Keep the old objects that saves after `anchor` use: a restore reuses the objects of an old save,
+        // which may have expired since. Read only the first and last save under each fencing token, as those
+        // between use no other old objects. Skip damaged manifests, which would block collection forever.
         let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
         let ends =
             later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);

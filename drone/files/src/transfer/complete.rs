@@ -41,7 +41,7 @@ impl Completed {
         retention::kept(&self.save, &self.earlier, now_ms, keep_ms).iter().map(|(save, _)| save.id).collect()
     }
 
-    /// Returns the save that records the deletion of the key's files, if this save's history begins with one.
+    /// Returns the latest deletion of the key's files among the earlier saves that this save lists, if any.
     pub fn deletion(&self) -> Option<Save> {
         self.earlier.iter().find(|save| save.kind == SaveKind::Delete).copied()
     }
@@ -90,8 +90,8 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Copy packs before older manifests that hold file data. Until this save's manifest is written, such
-        // a manifest looks like the latest save, so that window should be short.
+        // Copy packs first, then the older manifests whose chunks this save uses. Such a manifest looks like
+        // the key's latest save until this save's manifest is written, so keep that time short.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await?.1 } else { Chunks::new() };
@@ -123,7 +123,7 @@ impl KeyStore {
         Ok((Completed { save, earlier, copied_objects: 0, copied_bytes: 0 }, needed))
     }
 
-    /// Returns the names and sizes of a save's objects. `prefix` caches the start of its manifest.
+    /// Returns the names and sizes of a save's objects. `prefix` is the start of its manifest, if fetched.
     pub async fn objects_of(&self, id: SaveId, prefix: &Bytes) -> Result<Vec<(ObjectName, u64)>> {
         let manifest = self.manifest_of(id, prefix).await?;
         let mut objects = needs(&manifest);
@@ -133,8 +133,8 @@ impl KeyStore {
 
     /// Reads a manifest, or returns `None` if it is missing, damaged or truncated.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
-        // Ask for the size before reading. The built-in store can report a missing object to a size request
-        // with a majority of the controllers, but to a read only if all of them respond.
+        // Ask for the size before reading. In the built-in store, a size request needs only a majority of the
+        // controllers to find that an object is missing, whereas a read needs all of them.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
         Ok(unless_damaged(self.manifest(id).await)?.filter(|manifest| size == manifest.own.size()))
     }
@@ -185,8 +185,8 @@ impl KeyStore {
 }
 
 impl Store {
-    /// Finds the keys outside `known` that have a readable manifest, at two requests per key. Works only in a
-    /// bucket or a directory.
+    /// Finds the keys outside `known` that have a readable manifest, which usually takes two requests per
+    /// key. Finds none unless the store is a bucket or a directory.
     pub async fn other_keys(&self, known: impl Iterator<Item = KeyStore>) -> Result<Vec<KeyStore>> {
         let Some(bucket) = &self.bucket else { return Ok(Vec::new()) };
         let known: HashSet<String> = known.map(|key| key.folder.path()).collect();

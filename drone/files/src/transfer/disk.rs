@@ -150,9 +150,9 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Calls `visit` for each entry below `dir`. If that returns true, descends into it, then calls `leave`.
-///
-/// Depth is unlimited, so the walk goes back up through `..` and checks that it arrives where it came from.
+/// Calls `visit` for each entry below `dir`. If `visit` returns true, walks that entry and then calls
+/// `leave`. The depth is unlimited, so the walk keeps no parent directory open. It returns through `..`, and
+/// fails if that is not the directory that it came from.
 fn walk(
     mut dir: OwnedFd,
     mut visit: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<bool>,
@@ -180,9 +180,8 @@ fn walk(
     }
 }
 
-/// Gives `dir` and its owner's entries to `uid` and `gid`. Does nothing if `uid` is 0 or already owns `dir`.
-///
-/// Blocks, and follows no link. `dir` itself is changed last, so an interrupted call can be retried.
+/// Gives `dir` and its owner's entries to `uid` and `gid`, unless `uid` is 0 or already owns `dir`. Blocks,
+/// and follows no link. Changes `dir` itself last, so that an interrupted call can be retried.
 pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let root = open_root(dir)?;
     let previous = fs::fstat(&root)?.st_uid;

@@ -30,9 +30,8 @@ use std::sync::Arc;
 const REQUESTS_MAX: usize = 16;
 
 impl KeyStore {
-    /// Creates `dir`, which must not exist, from a save. Verifies every byte and syncs nothing.
-    ///
-    /// After an error or a cancellation, the caller must remove the partial `dir`.
+    /// Creates `dir`, which must not exist, from a save. Verifies every byte and syncs nothing. After an
+    /// error or a cancellation, the caller must remove the partial `dir`.
     pub async fn download(&self, id: SaveId, dir: &Path, progress: &Progress) -> Result<()> {
         let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
         let listed = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &transfer).await?;

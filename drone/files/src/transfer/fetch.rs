@@ -19,7 +19,6 @@ use std::ops::Range;
 /// The size limit of a read whose chunks are then copied to another buffer. It is small, since the memory
 /// budget counts only that other buffer.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
-/// The limit on a transfer's concurrent requests in `read_chunks`.
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// Limits a listing's pages, so that a forged one costs little memory and few requests. Real pages average a
 /// kilobyte or more.
@@ -194,7 +193,6 @@ impl KeyStore {
         Ok(bytes)
     }
 
-    /// Extracts `chunk` from the span's `bytes`, and returns its verified content.
     pub(crate) fn verified<'a>(&self, chunk: &Chunk, span: &Span, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let start = span.object.start as usize + chunk.offset as usize - span.bytes.start;
         let data =
@@ -203,7 +201,8 @@ impl KeyStore {
     }
 }
 
-/// Reserves `bytes` of memory for a listing. Returns the cached `prefix`, which is dropped if this must wait.
+/// Reserves `bytes` of memory for a listing, and returns `prefix`, the already fetched start of the manifest.
+/// If it must wait for the memory, it frees `prefix` first and returns no bytes.
 async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
     if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The parts of a manifest other than its key and its list of saves.
+/// The part of a new manifest that describes the files: their listing, last chunks, total size and count.
 pub(crate) struct Content {
     pub listing: NewListing,
     pub tail: Option<Pack>,

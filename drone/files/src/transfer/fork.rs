@@ -1,7 +1,7 @@
 //! Forks a save to another key of the same store.
 //!
-//! Each object of the source save becomes a pack of the new save, with the same bytes and slot, so the
-//! listing is unchanged. The keys share no object name afterwards, so each is collected independently.
+//! Each object of the source save becomes a pack of the new save, with the same bytes and index, so the
+//! listing stays valid. The keys share no object name afterwards, so each is garbage-collected on its own.
 
 use crate::format::chunk::{Object, free_slot};
 use crate::format::manifest::{Listing, NewListing, NewSave};
@@ -18,8 +18,8 @@ const OBJECTS_AT_ONCE: usize = 4;
 impl KeyStore {
     /// Writes a save that has the content and the time of the save `from` of `source`.
     ///
-    /// `is_checked` means that `new.parent` is known to be this key's last save. Without it, the store is
-    /// checked first: if the key has files that the cluster does not know, writes nothing and returns `None`.
+    /// Set `is_checked` if `new.parent` is known to be this key's last save. Otherwise this looks in the
+    /// store first, and returns `None` without writing if the key has files there unknown to the cluster.
     pub async fn fork(
         &self,
         source: &Self,
@@ -29,7 +29,7 @@ impl KeyStore {
     ) -> Result<Option<Save>> {
         if !is_checked && let Some(largest) = self.largest().await? {
             if largest.kind != SaveKind::Delete {
-                // The key has files. Return their save only if it has our fencing token, as on a retry.
+                // The key has files. Succeed only if they were saved under this fencing token, as on a retry.
                 return Ok((largest.id.generation == new.id.generation).then_some(largest));
             }
             new.parent = new.parent.max(Some(largest.id));
@@ -38,7 +38,7 @@ impl KeyStore {
         let mut slots: Vec<Option<Object>> = Vec::new();
         let mut copies: Vec<(Object, ObjectName)> = Vec::new();
         for (part, slot) in (1u32..).zip(manifest.slots.iter().copied()) {
-            // Skip the source's manifest if it holds no chunks. No other object can be empty.
+            // Don't copy the source's manifest if it holds no chunks. All other objects always hold some.
             let object = slot.filter(|object| object.len > 0 || object.name() != manifest.name());
             slots.push(object.map(|object| Object { save: new.id, part, ..object }));
             copies.extend(object.map(|object| (object, ObjectName { save: new.id, part })));
@@ -60,7 +60,7 @@ impl KeyStore {
             self.copy_objects(source, copies, &Chunks::new(), OBJECTS_AT_ONCE).await?;
         }
         let earlier = self.earlier(None, &new).await?;
-        // A save from an archive is marked by `as_of_ms == id.sequence`. Keep that mark in the fork.
+        // A save imported from an archive is recognised by `as_of_ms == id.sequence`, so keep the two equal.
         let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))

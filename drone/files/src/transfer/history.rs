@@ -31,8 +31,8 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Returns true if a lost drone uploaded `older` too late, so that the key resumed from an earlier save. The
-/// resume `next` inherits that earlier save's `as_of_ms`, which is then less than that of `older`.
+/// Returns true if a lost drone uploaded `older` too late, so that the cluster fell back to an earlier save.
+/// `next` records that fallback and has the earlier save's capture time, which is before `older`'s.
 fn is_abandoned_upload(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }
@@ -78,7 +78,8 @@ impl KeyStore {
         Ok(std::iter::once(*first).chain(kept.filter(|save| present.contains(&save.id))).collect())
     }
 
-    /// Omits saves with missing objects. A backup may keep a manifest only because later saves use its data.
+    /// Returns the `saves` that lack no object. A manifest does not prove that its save is complete: a backup
+    /// may keep one only because later saves use the chunks in it.
     pub async fn without_incomplete(&self, saves: &[Save]) -> Result<Vec<Save>> {
         let present: BTreeSet<_> = self.list().await?.into_iter().map(|(object, _)| object).collect();
         let mut complete = Vec::new();

@@ -10,7 +10,7 @@ use futures::executor::block_on;
 use std::sync::Arc;
 use zstd::bulk::Compressor;
 
-/// A save's file listing counts as large once this many names and blocks have been read for it.
+/// After this many names and blocks, a save must reserve `LARGE_LISTING_BYTES` of memory for its listing.
 const SMALL_LISTING_STEPS: usize = 16_000;
 /// Memory reserved for a large file listing. The budget fits three such listings, at most two per namespace.
 const LARGE_LISTING_BYTES: usize = 10 << 20;

@@ -60,8 +60,8 @@ impl EngineExec {
 
     /// Keeps the output of an exited command open, so that its background processes do not die of SIGPIPE.
     ///
-    /// The engine's shim (the parent of the container's init) reads all commands' output pipes. The guard
-    /// cannot tell which are this command's, so it opens them all, and drains each once the shim closes it.
+    /// The engine's shim (the parent of the container's init) reads every command's output pipes. The guard
+    /// can't tell which are this command's, so it opens all, and empties each one after the shim closes it.
     pub(super) fn take_over_output(&self, container: &str) -> io::Result<()> {
         let inspected: serde_json::Value = self.inspect(&format!("/containers/{container}/json"))?;
         let Some(init) = processes::one(i32::deserialize(&inspected["State"]["Pid"])?)? else {

@@ -151,7 +151,7 @@ fn wait_for_exits(mut processes: Vec<Process>, pause: &mut impl FnMut(Duration))
     None
 }
 
-/// Ends the command's processes and waits for their exit, sleeping through `pause`.
+/// Ends the command's processes and waits for them to exit. Calls `pause` to sleep between checks.
 pub(super) fn interrupt(
     leader: Process,
     interruption: Interruption,
@@ -159,7 +159,7 @@ pub(super) fn interrupt(
 ) -> io::Result<()> {
     let foreground = stat_number(&leader, FOREGROUND_GROUP);
     let mut targets = Targets { leader, interruption, foreground, known: HashSet::new() };
-    // Hold the input pipes open, so that a process that handles SIGHUP sees no false EOF.
+    // Hold each process's stdin pipe open, so that one that handles SIGHUP sees no EOF when its writer dies.
     let mut inputs = Vec::new();
     let hung_up = targets.while_stopped(|process| {
         inputs.extend(open_pipe(&input_of(process), File::options().write(true)));

@@ -97,7 +97,7 @@ impl Commands {
         }
     }
 
-    /// Handles a connection's next line. The drone waits for the response before it sends another.
+    /// Handles the next line from the drone. One line is enough, since the drone waits for each response.
     fn advance(&mut self, mut command: PendingCommand, surroundings: Option<&CommandContext<'_>>) {
         if !command.channel.receive() {
             // Deregister explicitly: closing is not enough while a forked child shares the descriptor.

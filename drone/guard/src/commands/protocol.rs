@@ -37,7 +37,6 @@ pub struct CommandRequest {
     pub env: BTreeMap<String, String>,
 }
 
-/// A message from the drone while the command runs.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum CommandOrder {
     /// The command's input is complete, so the guard closes its own descriptor of it.
