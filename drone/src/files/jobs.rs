@@ -24,13 +24,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// How long a job retries queries that get no reply.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a save request waits for the backend's saving task, which starts shortly after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum time for which a save may delay a backend's readiness.
 const SAVE_AFTER_START_MAX: Duration = Duration::from_secs(30);
-/// Pause between attempts at the save that follows an exec command.
 const COMMAND_SAVE_PAUSE: Duration = Duration::from_millis(200);
 const LOCK_EXPIRED: &str = "the lock on the key has expired; try again";
 
@@ -180,14 +178,15 @@ async fn history(
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
         .await?;
-    // Hide incomplete saves from before a cluster restore. A backup may lack some of a save's objects, yet
-    // keep its manifest because later saves use data in it.
+    // Saves from an earlier epoch may have come from a backup, so hide those that lack objects. A backup can
+    // keep the manifest of such an incomplete save, because later saves use data in it.
     let is_inherited = |save: &mut Save| save.id != head && save.id.generation.epoch < logged.log.epoch;
     let inherited: Vec<Save> = saves.extract_if(.., is_inherited).collect();
     if !inherited.is_empty() {
         saves.extend(keeper.health.request(keeper.store_of(key).without_incomplete(&inherited)).await?);
     }
-    // Add the key's checkpoints. Skip any older than the files' deletion: a restored cluster may list them.
+    // Add the key's checkpoints, except those from before its files were deleted. A cluster that was restored
+    // from an older backup may still list those.
     let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
     saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));
     saves.sort_by_key(|save| Reverse(save.id));
@@ -226,7 +225,8 @@ async fn fork(
     }
 }
 
-/// Writes and commits an operator's restore or delete, without touching the key's working copy.
+/// Carries out an operator's restore or deletion of a key's files, by writing and committing a new save in
+/// the store. Leaves the key's working copy untouched.
 async fn replace(
     keeper: &FilesKeeper,
     slot: &KeySlot,
@@ -237,7 +237,7 @@ async fn replace(
     let key = &slot.key;
     let logged = keeper.read_owned(key).await?;
     let generation = Generation { epoch: logged.log.epoch, token };
-    // Return the save of an earlier attempt that succeeded but whose reply was lost.
+    // This job may be a retry after a lost reply. If it has already committed its save, return that.
     if let Some(save) = logged.record.head.filter(|head| head.id.generation == generation) {
         return Ok(save);
     }

@@ -37,7 +37,6 @@ use tokio_util::sync::CancellationToken;
 const BULK_TRANSFERS_MAX: usize = 12;
 /// Limit on concurrent jobs from the controllers. Further jobs fail.
 const JOBS_MAX: usize = 256;
-/// Limit on concurrent jobs that wait for a running backend's save.
 const SAVE_JOBS_MAX: usize = 4_096;
 const STOP_SECONDS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 1.0, 2.0];
 
@@ -63,7 +62,7 @@ pub struct FilesKeeper {
     pub(super) job_permits: Arc<Semaphore>,
     pub(super) save_job_permits: Arc<Semaphore>,
     pub(super) running_jobs: RunningJobs,
-    /// The upload task of a `FilesJob::Rescue`, which outlives the job.
+    /// The task that re-uploads saves that the store has lost. It outlives the job that started it.
     pub(super) rescue: tokio::sync::Mutex<Option<tokio::task::JoinHandle<Result<()>>>>,
     pub(super) counters: FilesCounters,
     pub(super) stop_seconds: Histogram,

@@ -31,7 +31,7 @@ impl ControllerLink {
     }
 }
 
-/// Sends a query that is valid only in `session`.
+/// Sends a query through `session` and no later one, since the job ids in `body` are valid only there.
 pub(super) async fn ask_in(session: &FilesSession, body: FilesQuery) -> Result<FilesReply> {
     let asked = session.query(move |id| MessageFromDrone::FilesQuery(Numbered { id, body }), None);
     reply_within(REPLY_MAX, asked).await

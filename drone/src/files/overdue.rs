@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs `work`, a part of a save, and tells the controller if the save becomes overdue meanwhile.
+/// Runs `work`, a part of a save. Tells the controller if the save meanwhile takes longer than both the key's
+/// save interval and `--files-overdue-after`.
 pub(super) async fn reporting_overdue<T>(
     keeper: &FilesKeeper,
     slot: &KeySlot,
@@ -27,8 +28,8 @@ pub(super) async fn reporting_overdue<T>(
         let _done = done.drop_guard_ref();
         work.await
     };
-    // Let an overdue report finish once it is sent. If cancelled, it could reach the Raft log after the
-    // commit that should clear it.
+    // Never cancel a report that was sent, even if `work` ends. It could then reach the Raft log after this
+    // save's commit, which is what clears the overdue mark.
     let report = async {
         while timeout_at(due.into(), done.cancelled()).await.is_err() {
             slot.working_copy.lock().backlog.is_reported = true;

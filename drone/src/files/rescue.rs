@@ -1,7 +1,8 @@
-//! Before a restored cluster takes over the built-in store, re-uploads the saves that the store has lost.
+//! Repairs the controllers' built-in file store before a cluster that was restored from a backup becomes its
+//! owner: re-uploads each save that the store has lost, from a working copy that still equals it.
 //!
-//! Each comes from a closed working copy, and gets the id after the lost save's, in the same generation. It
-//! thus sorts like the lost one when the cluster picks the latest save by id. Open copies are saved later.
+//! The upload gets the id after the lost save's, under the same writer, so that it takes that save's place
+//! when the cluster picks the latest save by id. Working copies with unsaved changes are saved later.
 
 use super::exclusions;
 use super::keeper::FilesKeeper;
@@ -29,7 +30,7 @@ pub(super) async fn rescue(keeper: &Arc<FilesKeeper>) -> Result<()> {
     ended.map_err(|error| Failure::Other(error.to_string()))?
 }
 
-/// Uploads every closed working copy whose save the store has lost. One key's failure stops no others.
+/// Uploads each fully saved working copy whose save the store has lost. One key's failure stops no others.
 async fn rescue_all(keeper: Arc<FilesKeeper>) -> Result<()> {
     keeper.loaded.cancelled().await;
     let mut uploads = Vec::new();

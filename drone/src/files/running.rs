@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::{sleep_until, timeout_at};
 
-/// Idle keys scan for file changes together, at multiples of this period: a wakeup costs more than a scan.
+/// Keys' scans for file changes are aligned to this period to share a wakeup, which costs more than a scan.
 const GRID_MS: u128 = 500;
 
 /// Rounds `due` down to a multiple of [`GRID_MS`].
@@ -67,9 +67,8 @@ pub(super) struct SaverTask {
     saver: Saver,
     stops: Arc<GuardStopper>,
     queue: mpsc::UnboundedReceiver<SaveWaiter>,
-    /// The requests that the current save pass will answer.
     waiters: Vec<SaveWaiter>,
-    /// Set while `waiters` is not empty, so that other namespaces' throttled work yields to this save.
+    /// Set while `waiters` is not empty. It throttles other namespaces' work, so that this save ends sooner.
     awaited: Option<Awaited>,
     /// The manifest of the current save, if it is small enough to be sent with its commit.
     unsent: Option<Vec<u8>>,

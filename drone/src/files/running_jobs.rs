@@ -9,7 +9,7 @@ use tokio::sync::OnceCell;
 
 type JobSuccess = OnceCell<Vec<Save>>;
 
-/// The running jobs that write to the store. Their number is bounded by the job permits.
+/// The running jobs that write to the store. The keeper's limit on concurrent jobs bounds their number.
 #[derive(Default)]
 pub(super) struct RunningJobs(Mutex<Vec<(FilesJob, Weak<JobSuccess>)>>);
 

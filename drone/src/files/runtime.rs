@@ -174,8 +174,8 @@ impl WithFiles {
             None => return agent.tell(Observation::Gone).await,
         };
         slot.working_copy.lock().lend();
-        // Keep `files`, which locks the working copy, until `take_back` has marked the copy as unused.
-        // Otherwise the key's next backend could start first, and its copy would be marked as unused.
+        // Keep a clone of `files`, which locks the working copy, until the copy is marked as unused below.
+        // Otherwise the key's next backend could start first, and the copy would be marked while in use.
         spec.files = Some(files.clone());
         let run = |relayed| run_throttled(self.inner, spec, relayed).boxed();
         let is_gone = supervise_files(run, async { Some(care) }, &agent).await;

@@ -57,7 +57,8 @@ impl SaveWaiter {
         }
     }
 
-    /// Marks the job as answered by a commit in `session`, so that no separate response is sent.
+    /// Suppresses the job's own response if it arrived in `session`. A successful commit in that session has
+    /// listed the job's id, so the controller already has the result.
     pub(super) fn note_commit_in(&mut self, session: &Arc<FilesSession>) {
         if let Self::Job(job) = self
             && Arc::ptr_eq(&job.session, session)

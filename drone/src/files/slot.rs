@@ -1,4 +1,4 @@
-//! A key's slot: its working copy's state, its tasks, its directory, and the permit to work on them.
+//! A drone's state for one key's files: their directory, their tasks, and the lock for working on them.
 
 use super::save_waiter::SaveWaiter;
 use super::working_copies::{OtherStore, WorkingCopies, noted_at, overwrite_note, read_note};
@@ -28,8 +28,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     run_blocking(&THREADS, work).await
 }
 
-/// The task that captures and uploads a running backend's files. It takes no lock on the working copy,
-/// because it verifies any data that it reads after the backend's pause has ended.
+/// The task that captures and uploads a running backend's files. It needs no lock on the working copy:
+/// whatever it reads after the backend's processes have resumed is verified.
 pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<CapturedSave>>>;
 
 pub(super) struct CapturedSave {
@@ -42,8 +42,8 @@ pub(super) struct CapturedSave {
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
-    /// True if the backend started with all its files saved, and a new save has begun since. That save may
-    /// have caught the files in an inconsistent state.
+    /// True if the backend started with all its files saved, and a new save has begun since. The new save may
+    /// capture a half-done startup, so the files are saved again before the backend becomes ready.
     pub(super) has_left_complete_save: bool,
 }
 
@@ -193,13 +193,14 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Returns true if the metadata on disk names an older save than in memory, as after a restore. Blocks.
+    /// Returns true if the metadata file names an older save than the one in memory, which happens if the
+    /// directory was restored from a backup. Blocks.
     pub(super) fn has_earlier_note(&self) -> bool {
         let notes = read_note(&self.dir).ok().flatten().zip(self.note());
         notes.is_some_and(|(found, known)| found.facts.base < known.facts.base)
     }
 
-    /// Drops the change tracker in `live`. Blocks.
+    /// Drops `live`, which tracks the files that the last backend changed. Blocks.
     pub(super) fn forget_live(&self) {
         let live = self.live.lock().take();
         drop(live);
@@ -213,7 +214,7 @@ impl KeySlot {
         self.give_up(|| self.copies.set_aside(&self.dir, Some(&self.key), "the key cannot go on from them"))
     }
 
-    /// Removes the working copy through `remove`. Blocks, and the caller must hold the permit.
+    /// Removes the working copy by calling `remove`. Blocks. The caller must hold the key's lock, `permit`.
     fn give_up(&self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.forget_live();
         let _writing = self.writing.lock();

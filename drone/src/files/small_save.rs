@@ -1,6 +1,6 @@
 //! The fast path for small saves to the built-in store: one query uploads, commits and answers waiting jobs.
 //!
-//! On failure the save falls back to a normal upload, which alone handles a full, slow or damaged store.
+//! If that query fails, the save is uploaded normally. Only that path handles a full, slow or damaged store.
 
 use super::keeper::FilesKeeper;
 use super::link::{FilesSession, ask_in};
@@ -58,8 +58,8 @@ pub(super) async fn commit_small_save(
             other => replied = other.map(drop),
         }
     }
-    // Fall back to a separate upload, even if the commit above got no reply and may have succeeded. Unless
-    // this upload is recorded in `backlog.uploaded`, the next save would reread every file.
+    // Fall back to a separate upload, even if the commit above got no reply and may have succeeded. The
+    // upload lets this drone set `backlog.uploaded`, without which the next save would reread every file.
     let store = keeper.store_of(&slot.key);
     let upload = store.put_save(ObjectName { save: save.id, part: 0 }, vec![manifest.into()]);
     Box::pin(reporting_overdue(keeper, slot, keeper.health.request(upload))).await?;

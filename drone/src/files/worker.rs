@@ -20,7 +20,7 @@ use std::{fs, io};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-/// Timeout for asking the controller about a key's files. After it, the upload proceeds without the answer.
+/// Timeout for reading a key's Raft state before a final save that can be uploaded without the answer.
 const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 
 /// Carries out effects on one key's working copy, holding the key's permit while it exists.
@@ -130,8 +130,8 @@ impl KeyWorker {
         Ok(FilesEvent::Done)
     }
 
-    /// Reassigns an unsaved working copy from the key's former store to this drone's store, if the key has
-    /// moved. Otherwise the copy would be set aside.
+    /// If the key's files have moved to this drone's store, reassigns an unsaved working copy that still
+    /// names the former store. Otherwise the copy would count as unusable, and be left for the operator.
     async fn follow_move(&self) -> Result<()> {
         let Self { keeper, permit } = self;
         if permit.slot.working_copy.lock().note.is_some() {

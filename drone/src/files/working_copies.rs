@@ -77,8 +77,8 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
     Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
 }
 
-/// Returns when the working copy's metadata last recorded a new save or generation. Any file in the copy with
-/// an mtime before that time and a ctime after it was restored from a backup.
+/// Returns when the working copy's metadata last recorded a new save or writer. A file that was changed later
+/// (ctime) but carries an earlier mtime is taken to have been restored from a backup.
 pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
     fs::metadata(dir.join(NOTE))?.modified()
 }
@@ -198,7 +198,8 @@ impl WorkingCopies {
         Ok(None)
     }
 
-    /// Returns the generation that opened the working copy in `dir`, if it is open and for another store.
+    /// If the working copy in `dir` belongs to another store and may have unsaved changes, returns the
+    /// generation (store epoch and fencing token) of its writer.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
         if read_key(dir)?.is_none_or(|(_, store)| store == self.store) {
             return Ok(None);
@@ -219,7 +220,7 @@ impl WorkingCopies {
         })
     }
 
-    /// Starts a new working copy. Syncs its metadata files, so that it is still usable after a power loss.
+    /// Creates a staging directory for a new working copy, with its metadata synced to survive a power loss.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;

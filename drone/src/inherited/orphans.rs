@@ -27,8 +27,8 @@ pub async fn reap_forever() {
     }
 }
 
-/// Reaps the first exited child, unless it is a guard, and returns whether it did. `waitid` keeps returning
-/// an exited guard, and no other child, until the guard's own task reaps it.
+/// Reaps one exited child that is not a guard, and returns whether it did. `waitid` shows only the first
+/// exited child, so an exited guard hides the others until the guard's own task reaps it.
 fn reap_one() -> bool {
     let guards = guards();
     // SAFETY: all zeros are a valid `siginfo_t`, whose pid stays 0 if no child has exited or the call fails.

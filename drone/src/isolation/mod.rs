@@ -38,9 +38,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// Timeout for attaching a starting backend to the network.
 const ATTACH_MAX: Duration = Duration::from_secs(30);
-/// Timeout for removing the network when the drone stops.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
 const OPEN_RETRY: Duration = Duration::from_secs(2);
 /// Limits the blocking threads that attach backends, because kills need threads from the same pool.
@@ -122,8 +120,8 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Skip the check and the wait for the network if backends may be running. Any delay could make their
-        // lease renewals late, which would kill them.
+        // If an earlier drone's backends may be running, neither test isolation nor wait for the network. Any
+        // delay could make their lease renewals late, which would kill them.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -173,7 +171,7 @@ impl Isolation {
             }
             sleep(OPEN_RETRY).await;
         };
-        // List the inherited backends' links first. Once the network is published, new backends add theirs.
+        // List the links of earlier drones' backends before `Open` lets new backends add their own.
         let found = network.attachments().into_iter().map(|it| self.hold(&network, it, None)).collect();
         self.state.send_replace(NetworkState::Open(network));
         survivors.keep_attached(found).await;
@@ -227,7 +225,7 @@ impl Isolation {
         let attached = async {
             let network = self.network().await?;
             let attach = move || -> io::Result<Attached> {
-                // Apply the latest address list first, so that it covers this backend from its first packet.
+                // Update the firewall's list of cluster addresses before this backend can send a packet.
                 isolation.apply_addresses(&network)?;
                 let (attachment, namespace) = work(&network)?;
                 Ok(isolation.hold(&network, attachment, namespace))

@@ -7,7 +7,6 @@ use sha2::{Digest, Sha256};
 use std::io;
 use std::net::Ipv4Addr;
 
-/// The startup error of a drone that cannot isolate backends.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "--isolate-backends does not work on this machine: {0}. Repair that, or accept with --isolate-backends=false \

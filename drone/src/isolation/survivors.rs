@@ -18,7 +18,6 @@ pub struct Survivors {
     dirs: BackendsDir,
     /// The router's network namespace, to which all these backends are linked.
     router: Option<OwnedFd>,
-    /// Each backend's id and guard.
     guards: Vec<(String, ProcessHandle)>,
 }
 
@@ -67,7 +66,8 @@ impl Survivors {
                 drop(attached);
             }));
         }
-        // A backend without a journal may use any of the remaining links, so keep them until its guard exits.
+        // Without a journal, a backend's port is unknown, so any link in `unclaimed` may be its own. Keep
+        // them all until every such backend's guard has exited.
         for guard in without_journal {
             let _ = guard.ended().await;
         }

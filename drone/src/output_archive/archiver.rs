@@ -24,10 +24,9 @@ use tracing::warn;
 const PASS_INTERVAL: Duration = Duration::from_secs(60);
 /// Capacity of the queue of ended backends. The next periodic scan picks up any overflow.
 const QUEUED_MAX: usize = 65_536;
-/// Timeout for reading one backend's output from the container engine.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a running backend's marker file is touched. After a power loss, the file's time is the only
-/// record of when a container ended.
+/// How often a running backend's `UNARCHIVED` file is touched. After a power loss, that file's modification
+/// time is the only record of when a container ended.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts the task and returns its queue of ended backends' ids. Dropping the sender stops the task.
@@ -45,7 +44,6 @@ struct Archiver {
     archive: OutputArchive,
     dirs: BackendsDir,
     runtime: Arc<dyn Runtime>,
-    /// Bytes added since the archive was last pruned.
     added_bytes: u64,
 }
 
@@ -124,8 +122,9 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         && let Some(record) = dirs.last_record(&backend)
         && let Some(provenance) = record.options.provenance
     {
-        // Use the backend's file times as its end time, not the current time. The controllers hide a deleted
-        // key's output only for a limited time, and output that is dated too late could outlast it.
+        // Take the end time from the backend's files, not from the clock. After a key is deleted, the
+        // controllers hide its output only for a limited time. Output that is dated too late could still be
+        // in the archive after that, and reappear.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
         let times = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok());
         let ended_at = times.max().unwrap_or(SystemTime::UNIX_EPOCH);
@@ -135,7 +134,8 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
     fs::remove_file(dir.join(UNARCHIVED))
 }
 
-/// Returns the ended backends that are not archived yet, and touches the marker files of running ones.
+/// Returns the ended backends that are not archived yet. Also touches each running backend's `UNARCHIVED`
+/// file, whose time approximates the backend's end after a power loss.
 fn find_unarchived(dirs: &BackendsDir) -> io::Result<Vec<String>> {
     let mut ended = Vec::new();
     for dir in entries(dirs.path())? {

@@ -92,7 +92,7 @@ fn ip_address(address: &str) -> Option<IpAddr> {
     <[u8; 16]>::try_from(words.as_flattened()).ok().map(|bytes| IpAddr::from(bytes).to_canonical())
 }
 
-/// Returns the addresses that have a listener on the target's port. Blocks, like [`scan`].
+/// Returns the addresses that have a listener on the target's port. Reads the TCP tables, so it blocks.
 pub fn listeners(target: ScanTarget) -> io::Result<Vec<IpAddr>> {
     let mut found = Vec::new();
     for table in tables(target.pid) {
@@ -186,7 +186,6 @@ impl Counters {
 pub struct Polled {
     token: u64,
     target: ScanTarget,
-    /// The drone's own liveness probes of this backend.
     pub probes: ProbeLog,
     /// The TCP counters before the last scan of the tables, not counting probes, and that scan's result.
     last: Mutex<(Option<Counters>, Usage)>,
@@ -220,7 +219,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     for (pid, backends) in namespaces {
         let net = net_of(pid);
         let mut counters = None;
-        // Let TCP counters replace a scan only in a private network namespace: the host's always change.
+        // Unchanged TCP counters make a scan needless, but only a private namespace's ever stay unchanged.
         if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
             counters = read

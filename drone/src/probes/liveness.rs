@@ -64,8 +64,8 @@ async fn repeat<F: Future<Output = Verdict>>(
     }
 }
 
-/// Sends one probe. `refusals` counts the responses that rejected the `Host` header, and selects the host
-/// name to send. Trying all names in one probe would overflow the [`ProbeLog`].
+/// Sends one liveness request. `refusals` counts rejections of the `Host` header, so each makes the next
+/// probe try the next host name. Trying all names at once would overflow the fixed-size [`ProbeLog`].
 async fn probe(
     prober: &Prober,
     refusals: &AtomicUsize,

@@ -14,7 +14,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Counts the starting backends, each of which holds a clone.
+/// Each readiness check holds a clone, so the reference count tells how many backends are starting.
 static STARTING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 /// Backoff between probes that reach the backend.
 const BACKOFF: Backoff = Backoff::from_ms(10, 250);
@@ -150,7 +150,8 @@ async fn accepts(address: SocketAddr, target: ScanTarget, hang_up_max: Duration)
         return Ok(true);
     }
     let found = tokio::task::spawn_blocking(move || listeners(target)).await?.unwrap_or_default();
-    // If no listener was found, check for a hang-up instead: gVisor's sockets are not in the kernel's tables.
+    // gVisor's listeners are missing from the kernel's tables. So if none was found, the backend still counts
+    // as accepting unless the connection is closed within `hang_up_max`.
     Ok(found.iter().any(|ip| !ip.is_loopback())
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
 }
@@ -205,7 +206,7 @@ pub fn describe_last_probe(prober: &Prober) -> Option<String> {
 /// Returns a message suffix if the backend does not listen on the expected address. Blocks.
 fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
     let is_elsewhere = |ip: &IpAddr| match target.pid {
-        // In a private network namespace, the forwarded port reaches a listener on any address but loopback.
+        // The backend has its own network namespace, where clients reach any listener except on loopback.
         Some(_) => ip.is_loopback(),
         None => !ip.is_unspecified() && *ip != address.ip(),
     };

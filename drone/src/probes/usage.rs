@@ -42,7 +42,7 @@ pub struct Probe {
     pub begun: Instant,
     /// When the drone closed its side of the probe's connection.
     ended: Option<Instant>,
-    /// The backend has closed its side of the probe's connection, so the probe leaves no stalled socket.
+    /// True if the backend also closed the probe's connection. Otherwise its socket may linger in scans.
     is_closed: bool,
 }
 
@@ -58,7 +58,6 @@ impl Probe {
 pub struct ProbeLog(Mutex<(u64, VecDeque<Probe>)>);
 
 impl ProbeLog {
-    /// Records a probe that is about to connect.
     pub fn begin(&self) {
         let (count, recent) = &mut *self.0.lock();
         *count += 1;
@@ -108,8 +107,8 @@ impl Usage {
             .then_some(PortActivity { open: self.seen.open, closed_ago_ms: None })
     }
 
-    /// Skips a connection scan by assuming that a backend that was recently in use still is. Returns `None`
-    /// for an idle backend: changed TCP counters do not prove use, as outgoing connections change them too.
+    /// Estimates the activity without a scan: a backend that a recent scan found in use is assumed to be so
+    /// still. For any other returns `None`: changed TCP counters prove no use, as outgoing connections count.
     pub fn still_in_use(&self, now: Instant) -> Option<PortActivity> {
         let was_in_use = self.seen.open > 0 || self.seen.closed_ago_ms.is_some_and(|ms| ms < JUST_CLOSED_MS);
         let is_recent = self.scanned_at.is_some_and(|at| now < at + REUSE_MAX);
@@ -135,7 +134,7 @@ impl Usage {
                     self.first_seen.insert(id, Some(first));
                     let is_probe = take(&mut in_flight, |probe| probe.begun <= first);
                     open += u64::from(!is_probe);
-                    // Rescan soon if this socket was attributed to a probe, since it may really be a user's.
+                    // Probes are matched only by time, so this socket may really be a user's. Rescan soon.
                     is_certain &= !is_probe;
                 }
                 Socket::Stalled(id) => {
