@@ -48,7 +48,8 @@ pub struct StoreMetrics {
     pub applies: Histogram,
     /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Key renewals that came over halfway from their due time to SIGTERM. Only the leader counts them.
+    /// Key renewals by drones that arrived in the second half of the time between the renewal being due and
+    /// the backend getting SIGTERM for lack of it. Only the leader counts them.
     pub late_renewals: u64,
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.
@@ -115,8 +116,8 @@ impl Store {
         })
     }
 
-    /// Explains why no majority is reachable and what to do, if the peers' errors show the cause. Call it
-    /// after a read has failed to be confirmed, since the known leader may be stale then.
+    /// Uses the errors from connecting to the voters to explain why no majority is reachable, and what to do.
+    /// Call it when a linearizable read has failed, even if a leader is known: that leader may be gone.
     pub fn no_majority(&self) -> Option<String> {
         let voters: Vec<u64> = self.replica.metrics().membership_config.membership().voter_ids().collect();
         let problems: Vec<(u64, Problem)> = voters
@@ -190,7 +191,7 @@ impl Store {
         let leader = replica.leader.borrow().clone();
         let links = replica.election.links();
         let sets = membership.get_joint_config();
-        // Choose the members to show as voters: with a leader, omit those whose promotion is uncommitted.
+        // If a leader is known, show a member as a voter only once its promotion is committed.
         let shown = match leader {
             Some(_) => settled_voters(membership, metrics.committed_membership_config.membership()),
             None => voters.iter().copied().collect(),
@@ -263,7 +264,6 @@ impl Store {
         self.replica.endpoint.other_clusters.recent()
     }
 
-    /// Returns an error message if this member was removed from the cluster.
     pub fn removed(&self) -> Option<String> {
         self.replica.removed()
     }

@@ -52,7 +52,8 @@ impl Store {
         let replica = &*self.replica;
         let level = proposal.command.level();
         if level > replica.endpoint.membership.format_level().max(FORMAT_LEVEL_MIN) {
-            // Catch up before refusing: this replica may not have applied the new format level yet.
+            // The command needs a higher format level than this replica has applied. Catch up with the leader
+            // before refusing it, since the level may have just been raised.
             let point = Box::pin(self.linearizable(deadline)).await.map_err(|_| ProposeError::NoLeader)?;
             if !point.view.format_level().is_ok_and(|in_force| level <= in_force) {
                 return Ok(forwarding::refused(replica, Refusal::LevelTooLow));
@@ -192,8 +193,9 @@ impl Store {
         self.replica.relay_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Sets a callback that the leader calls before it appends each command. `next` may return a lock
-    /// waiter's acquisition, which is committed with the command. It must not block or hold this store.
+    /// Sets a callback that the leader calls before it appends each command. If the command releases a lock,
+    /// `next` may return a waiting client's request for it, and both are committed together. `next` must not
+    /// block or hold this store.
     pub fn hand_over_locks(&self, next: impl Fn(&Command) -> Option<NextClaim> + Send + Sync + 'static) {
         self.replica.next_claims.get_or_init(|| Box::new(next));
     }
@@ -232,7 +234,6 @@ impl Store {
         self.wakeups.want_renewals()
     }
 
-    /// Subscribes to the leader that this replica knows.
     pub fn leader(&self) -> watch::Receiver<Option<LeaderInfo>> {
         self.replica.leader.subscribe()
     }
@@ -248,7 +249,6 @@ impl Store {
         self.replica.life.failed().await
     }
 
-    /// Stops the replica's tasks and closes its databases.
     pub async fn stop(&self) {
         let background = std::mem::take(&mut *self.background.lock());
         let ended =

@@ -21,7 +21,8 @@ pub struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     /// Returns whether the disk has space for a snapshot, so that a build can be deferred rather than fail
-    /// and stop the replica. The disk reserve counts as free, because purging the log requires a snapshot.
+    /// and stop the replica. A snapshot may use the disk's reserved space, because the log cannot be purged
+    /// without one.
     pub async fn fits(&self) -> bool {
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
         let check = tokio::task::spawn_blocking(move || {

@@ -17,7 +17,8 @@ pub fn install(
 }
 
 fn adopt(snapshots: &Snapshots, arrived: &SnapshotDir, meta: &SnapshotMeta) -> io::Result<Arc<SnapshotDir>> {
-    // Skip the copy if this is the replica's own snapshot. openraft installs it at startup if the state lags.
+    // `arrived` may already be the current snapshot, and then needs no copying: at startup, openraft installs
+    // the replica's own snapshot if the state is older.
     if let Some((held, dir)) = snapshots.current()
         && dir.path == arrived.path
     {

@@ -71,7 +71,8 @@ impl SnapshotReceiver {
         cancelled: &CancellationToken,
     ) -> io::Result<SnapshotData> {
         let partial = self.receive_files(frames, from, header, cancelled).await?;
-        // Check that the files match `meta`, or the log would continue at the wrong index.
+        // Check that the received database has the announced last log id and membership (`meta`). Otherwise
+        // the log would continue at the wrong index.
         let snapshots = self.snapshots.clone();
         let meta = meta.clone();
         let dir = run_blocking(move || {
@@ -145,7 +146,7 @@ impl SnapshotReceiver {
                 unsynced += chunk.len();
                 missing = missing.saturating_sub(chunk.len() as u64);
                 if unsynced >= SNAPSHOT_SYNC_BYTES {
-                    // Sync in small pieces, because the Raft log's syncs must wait for each of them.
+                    // Sync often, so that each sync is short: the Raft log's syncs queue behind it.
                     file.sync_data().await?;
                     unsynced = 0;
                     let partial = partial.clone();

@@ -188,7 +188,6 @@ impl Snapshots {
         Ok(dir)
     }
 
-    /// Returns the last log index of the newest snapshot, or 0 if there is none.
     pub fn index(&self) -> u64 {
         self.current().and_then(|(meta, _)| meta.last_log_id).map_or(0, |at| at.index)
     }

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The longest time that one transfer defers newer snapshots, and with them the purging of the log.
+/// The longest time that sending one snapshot may delay building the next, and so delay purging the log.
 const HELD_MAX: Duration = Duration::from_secs(600);
-/// A transfer stops deferring snapshots once the log has grown by this much, or by the snapshot's size if
-/// that is larger. The receiver then needs another snapshot.
+/// Sending a snapshot delays building the next only until the log has grown by this much, or by the
+/// snapshot's size if that is larger. The receiver then needs another snapshot.
 pub const HELD_LOG_BYTES_MAX: u64 = 1 << 30;
 /// A transfer stops deferring snapshots after this long without progress.
 const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(60);
@@ -67,7 +67,6 @@ impl Transfers {
         transfer.last = now;
     }
 
-    /// Records that `target` has installed its snapshot.
     pub fn arrived(&self, target: u64) {
         if let Some(transfer) = self.transfers.lock().get_mut(&target) {
             (transfer.done, transfer.last) = (true, Instant::now());
@@ -87,7 +86,8 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.transfers.lock();
-        // Drop only idle transfers. An active one would be re-added with new limits on deferring snapshots.
+        // Remove only idle transfers. `progressed` would add an active one again with its time and byte
+        // limits reset, so that it could delay new snapshots for longer.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

@@ -13,7 +13,6 @@ use std::io;
 pub type TableRow = (Table, Vec<u8>, Vec<u8>);
 type RawRow = (Box<[u8]>, Box<[u8]>);
 
-/// A point-in-time view of the state, backed by a RocksDB snapshot.
 pub struct Frozen<'a> {
     db: &'a DB,
     snapshot: Snapshot<'a>,
@@ -59,7 +58,6 @@ impl StateHandle {
 }
 
 impl Frozen<'_> {
-    /// Iterates over all rows of `table` in key order.
     pub fn rows(&self, table: Table) -> Result<impl Iterator<Item = io::Result<RawRow>>, StateError> {
         let cf = cf(self.db, table)?;
         let mut options = ReadOptions::default();
@@ -69,7 +67,6 @@ impl Frozen<'_> {
         Ok(rows.map(|row| row.map_err(io_error)))
     }
 
-    /// Returns the log id of the last applied entry, and the membership at that entry.
     pub fn applied(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
         let applied = decode_applied(self.get(Table::Meta, KEY_APPLIED)?)?;
         Ok((applied, decode_membership(self.get(Table::Meta, KEY_MEMBERSHIP)?)?))

@@ -18,7 +18,8 @@ const PAUSE: Duration = Duration::from_millis(4);
 const LEVEL_0_FILES_MAX: u64 = 7;
 /// The pending compaction bytes above which throttling stops. RocksDB slows writes at 64 GiB.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
-/// How long throttling lasts after a write has checked the backlog. If writes stall, throttling thus ends.
+/// How long compactions stay throttled after a write found the backlog small. Only writes check the backlog,
+/// so this expiry ends the throttling if RocksDB stalls them.
 const BACKLOG_CHECK_TTL: Duration = Duration::from_secs(3);
 
 thread_local! {
@@ -31,7 +32,7 @@ pub struct CompactionPace(Arc<Mutex<Option<Instant>>>);
 
 impl CompactionPace {
     pub fn install(&self, table: &mut Options) {
-        // Disable periodic compaction, which a filter enables: it would rewrite every file after 30 days.
+        // Disable periodic compaction. A compaction filter turns it on, and it rewrites files after 30 days.
         table.set_periodic_compaction_seconds(0);
         let pace = self.clone();
         table.set_compaction_filter("pace", move |_: u32, _: &[u8], _: &[u8]| {

@@ -156,7 +156,6 @@ impl OpenDb {
         self.layers.write()
     }
 
-    /// Durably writes all commits so far to the database.
     #[track_caller]
     pub fn flush(&self) -> io::Result<()> {
         may_wait_for_disk();
@@ -186,10 +185,11 @@ impl OpenDb {
         if let Some(membership) = &layer.membership {
             batch.put_cf(meta, KEY_MEMBERSHIP, encode(&WireStoredMembership::from(membership)));
         }
-        // Lower each table's cached first key to cover this write. The `flushing` lock serializes this.
+        // Scans start at each table's cached first key, so lower those keys to include the new rows. Such
+        // updates must not overlap, which the `flushing` lock ensures.
         let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
-        // Sync the write; no client waits for it. Otherwise a power loss could drop the end of one WAL file
-        // but keep the next, and RocksDB would not notice the hole.
+        // Sync the write, or a power loss could drop the end of one WAL file but keep the next, and RocksDB
+        // would not notice the hole. No client request waits for this sync.
         let in_flight = self.timer.begin();
         self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));

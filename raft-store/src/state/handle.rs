@@ -147,7 +147,6 @@ impl StateHandle {
         self.shared.current()
     }
 
-    /// Returns the log id of the last applied entry, and the membership at that entry.
     #[track_caller]
     pub fn applied(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
         may_wait_for_disk();
@@ -248,7 +247,8 @@ impl StateHandle {
                 .map(|row| row.map(|(key, value)| (key.into_vec(), value.into_vec())))
                 .collect::<Result<_, _>>()
                 .map_err(read_error)?;
-            // If the scan found the table's first row, cache it, so that later scans skip the tombstones.
+            // If the scan covered the start of the table, cache the first live key, so that later scans begin
+            // there and skip the tombstones before it.
             if let Some(bound) = bound.filter(|bound| start <= bound.bound())
                 && let Some(first) = rows.first().map(|(key, _)| key.as_slice()).or(end)
             {

@@ -51,7 +51,8 @@ impl HotRows {
         self.tables[position(table)?].get(key).cloned()
     }
 
-    /// Returns the generation to pass to [`Self::keep_probe`], or `None` if `table`'s emptiness is cached.
+    /// Returns `None` if the cache knows whether `table` is empty. Otherwise returns the database's current
+    /// version, to pass to [`Self::keep_probe`] once the caller has checked for rows.
     pub fn wants_probe(&self, table: Table) -> Option<Generation> {
         (!self.is_empty.contains_key(&table)).then_some(self.generation)
     }

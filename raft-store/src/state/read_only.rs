@@ -18,8 +18,8 @@ use std::path::Path;
 pub fn open_read_only(dir: &Path) -> io::Result<Database> {
     may_wait_for_disk();
     let mut options = Options::default();
-    // Track WAL files in the manifest, as the writer does. Without this, RocksDB crashes on a manifest that
-    // names one (facebook/rocksdb#13235), as in a checkpoint that was made while a memtable filled.
+    // Track WAL files in the manifest, as the writer does. Otherwise RocksDB crashes if the manifest lists a
+    // WAL file (facebook/rocksdb#13235), as it does in a checkpoint made while a memtable filled.
     options.set_track_and_verify_wals_in_manifest(true);
     open_files::bound(&mut options);
     DB::open_cf_for_read_only(&options, dir, tables_of(dir)?, false)
@@ -27,7 +27,6 @@ pub fn open_read_only(dir: &Path) -> io::Result<Database> {
         .map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
-/// Reads the last applied log id and the membership of the database in `dir`.
 pub fn read_meta(dir: &Path) -> io::Result<SnapshotMeta> {
     let db = open_read_only(dir)?;
     let meta = cf(&db, Table::Meta).map_err(io_error)?;

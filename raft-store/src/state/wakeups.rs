@@ -11,7 +11,7 @@ type Listener = Box<dyn Fn(&[Wakeup]) + Send + Sync>;
 #[derive(Default)]
 pub struct Wakeups {
     listener: OnceLock<Listener>,
-    /// Counts the live [`RenewalsWanted`] guards: each holds one clone of this `Arc`.
+    /// Each [`RenewalsWanted`] guard holds a clone. While any exists, the listener is told of key renewals.
     renewals_wanted: Arc<()>,
 }
 

@@ -111,15 +111,14 @@ impl Rows {
 #[derive(Debug)]
 pub struct Layer {
     tables: [Rows; Table::ALL.len()],
-    /// An arena of all values, including overwritten ones. Separate allocations would be freed only by the
-    /// flush a second later, so the allocator would keep returning memory that is cold in the CPU cache.
+    /// All values, including overwritten ones, in one buffer. Values allocated one by one would not be freed
+    /// until the flush a second later, so each new allocation would get memory that is not in the CPU cache.
     values: Vec<u8>,
     /// The memory used by keys and per-row overhead.
     key_bytes: usize,
     /// The index of the last entry before this layer. `None` for the first layer after opening.
     below: Option<u64>,
     pub applied: Option<LogId>,
-    /// The new membership, if an entry in this layer has changed it.
     pub membership: Option<StoredMembership>,
 }
 
@@ -216,7 +215,6 @@ impl Layer {
 
 #[derive(Debug, Default)]
 pub struct Layers {
-    /// The layer that receives new commits.
     pub fresh: Layer,
     pub flushing: Option<Arc<Layer>>,
     /// The row cache. It shares the layers' lock, so that it is cleared exactly when a flush makes it stale.

@@ -6,7 +6,6 @@ pub fn wall_ms() -> u64 {
     WallTime::now().wall_ms().max(1)
 }
 
-/// Returns the milliseconds since `then`, which is a reading of [`boot_ms`].
 pub fn since_ms(then: u64) -> u64 {
     boot_ms().saturating_sub(then)
 }

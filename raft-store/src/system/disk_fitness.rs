@@ -149,7 +149,6 @@ impl DiskFitness {
         self.unfit.subscribe()
     }
 
-    /// Sets whether the disk is fit, and logs a change.
     pub fn set(&self, unfit: Option<Unfit>) {
         if *self.unfit.borrow() == unfit {
             return;

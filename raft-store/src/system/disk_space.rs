@@ -11,7 +11,7 @@ pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
 pub const ROOM_PERCENT: u64 = 125;
 /// The prefix of the error message for a failed flush or compaction.
 pub const BACKGROUND_FAILURE: &str = "RocksDB has failed in the background";
-/// The files and bytes that [`check_writable`] writes as a test. RocksDB's flush needs a file for each table.
+/// How many files [`check_writable`] creates as a test. A RocksDB flush needs one new file for each table.
 const TEST_WRITE_FILES: usize = 64;
 const TRIAL_BYTES: usize = 1 << 20;
 
@@ -36,13 +36,13 @@ pub fn is_write_refused(error: &str) -> bool {
 }
 
 /// Checks that a disk that refused a write has room again. Does a test write, because `statvfs` shows neither
-/// quotas nor process limits. The same cause always gives the same message.
+/// quotas nor process limits. Each cause has a constant message, so that the caller can skip repeats.
 pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
     let enough = reserve.saturating_mul(ROOM_PERCENT) / 100;
     if free_bytes(dir).map_err(|error| format!("the free space is unknown: {error}"))? < enough {
         return Err(format!("fewer than {enough} bytes are free"));
     }
-    // Unlink each test file at once: it uses an inode while it is open, but a crash leaves nothing behind.
+    // Unlink each test file at once, so that a crash leaves nothing behind. It keeps its inode while open.
     let path = dir.join("trial");
     let create = |_| File::create(&path).and_then(|file| fs::remove_file(&path).map(|()| file));
     let files = (0..TEST_WRITE_FILES).map(create).collect::<io::Result<Vec<_>>>();
@@ -54,7 +54,6 @@ pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
     written.map_err(|error| format!("{TRIAL_BYTES} bytes cannot be written to a file: {error}"))
 }
 
-/// Fails if writing `needed` more bytes would cut into the reserve.
 pub fn check_room(needed: u64, free: u64, reserve: u64) -> Result<(), String> {
     if needed == 0 || needed <= free.saturating_sub(reserve) {
         return Ok(());

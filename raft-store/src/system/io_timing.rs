@@ -28,7 +28,6 @@ impl Default for IoTimer {
     }
 }
 
-/// A guard that times one write until it is dropped.
 pub struct TimedWrite<'a> {
     timer: &'a IoTimer,
     began: Instant,
@@ -45,7 +44,6 @@ impl IoTimer {
         (since != 0).then(|| boot_ms().saturating_sub(since))
     }
 
-    /// Returns the durations of finished writes, including failed ones.
     pub fn times(&self) -> &Histogram {
         &self.times
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The idle time after which a leader proposes an empty entry, so that a longer gap in the log means an
-/// outage. `QUIET_MS_MAX` in `holdfast_tables` must allow for this interval.
+/// outage. `QUIET_MS_MAX` in `holdfast_tables`, which is subtracted from such a gap, must exceed this.
 pub const TICK_AFTER_MS: u64 = 1_000;
 /// The idle time after which a leader appends empty entries up to the next index at which replicas compare
 /// checksums, so that the last writes are compared too.
@@ -54,7 +54,7 @@ pub async fn run(replica: Arc<Replica>) {
         }
         tokio::select! {
             () = tokio::time::sleep(POLL_EVERY) => {}
-            // Until the cluster can serve, wake on every applied entry rather than waiting for the poll.
+            // Until the cluster is formed at a supported format level, also wake on every applied entry.
             changed = applied.changed(), if !replica.formed.load(Ordering::Acquire) => {
                 if changed.is_err() { return }
             }
@@ -108,8 +108,8 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         };
         return Ok(());
     }
-    // Propose nothing without a quorum. The next leader might commit these entries, and their timestamps
-    // would fill the gap in the log by which an outage is detected.
+    // Propose nothing without a quorum. Outages are detected as gaps between the log's timestamps, and if the
+    // next leader committed entries proposed now, they would hide this outage.
     if !leads_with_quorum(&replica.metrics(), &replica.election) {
         return Ok(());
     }
@@ -184,8 +184,8 @@ pub fn due_time_limits<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Opti
     Ok(view.has_time_limits_due(now_ms)?.then_some(Command::EnforceTimeLimits))
 }
 
-/// Builds the command that forms the cluster. A restored member has no `founding` settings; applying the
-/// command then takes the lease, retention and format level from the restore's record.
+/// Builds the command that forms the cluster from the arguments of `cluster init`. A member restored from a
+/// backup has none, so the lease, retention and format level then come from the restore's record.
 fn form(replica: &Replica) -> Command {
     let founding = replica.naming.founding.as_ref();
     Command::FormCluster(FormCluster {

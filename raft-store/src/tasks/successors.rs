@@ -1,5 +1,6 @@
-//! Records outages and restores, from which the state machine decides whether this cluster or its restored
-//! copy keeps serving ([`holdfast_tables::SuccessorsRecord`]). Also relays the verdict between the two.
+//! Records outages, and sightings of a cluster restored from this one's backup. Only one of the two may keep
+//! serving: the restored one wins if this one was in an outage at the time of the restore. The state machine
+//! decides ([`holdfast_tables::SuccessorsRecord`]), and this task relays the result between the two.
 
 use crate::forwarding::propose_at;
 use crate::in_flight::InFlight;
@@ -18,14 +19,15 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The timeout of each proposal. A command that is still due is proposed again at the next poll.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A longer gap between log entries may mean a lost quorum, since even an idle leader writes every second.
+/// A longer pause between applied entries may mean a lost quorum: even an idle leader writes every second.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// A member tells a restored copy of its cluster to stop only if its own cluster has served for this long.
+/// How long this cluster must have been serving before it tells a cluster restored from its backup to stop.
 const ORDER_YIELD_AFTER: Duration = Duration::from_secs(4);
-/// How long a follower waits before it reports a restored copy, so that the leader records any outage first.
+/// How long this cluster must have been serving before a follower reports a cluster restored from its backup.
+/// The leader must first record any outage, because outages decide which of the two keeps serving.
 const FOLLOWER_JUDGES_AFTER: Duration = Duration::from_secs(10);
 
-/// Measures how long entries have been committed under one leader, as proof that the cluster is serving.
+/// Measures how long the cluster has been serving, that is, committing entries steadily under one leader.
 struct Serving {
     leadership: Option<(u64, u64)>,
     applied: u64,
@@ -66,16 +68,17 @@ pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     replica.life.cancel.run_until_cancelled(watch).await;
 }
 
-/// Proposes whether this cluster or a copy restored from its backup keeps serving. In a copy, proposes to
-/// stop if the original says so. Every member does this, since the leader may not reach the other cluster.
+/// On a follower, proposes the command that decides whether a cluster restored from this one's backup
+/// replaces this one. On any member of a restored cluster, proposes to stop serving if the original cluster
+/// demands it. Followers take part because the leader may not reach the other cluster.
 async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) -> Result<(), StateError> {
     let (view, others) = (View(replica.storage.state.clone()), &replica.endpoint.other_clusters);
     let record = view.successors()?;
     let leader = replica.leader.borrow().as_ref().map(|leader| leader.id);
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
-    // Tell restored copies to stop only while this cluster is serving. Otherwise a leftover member of a dead
-    // cluster could stop the copy that replaced it.
+    // Tell clusters restored from this one's backup to stop only while this cluster is serving. Otherwise a
+    // leftover member of a dead cluster could stop the cluster that replaced it.
     others.set_outlasted(if served >= ORDER_YIELD_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
@@ -88,22 +91,23 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     let proposal = Proposal { command, idempotency: None };
     let bytes = replica.encode(&proposal);
     if let Some(admitted) = in_flight.enter(Lane::of(&proposal.command), bytes.len()) {
-        // Ignore a failure: the command is proposed again when the other cluster next connects.
+        // Ignore a failure: the next connection between the original and the restored cluster causes a retry.
         let _ = propose_at(replica, leader, &proposal.command, &bytes, &admitted, PROPOSE_DEADLINE).await;
     }
     Ok(())
 }
 
-/// Returns the command that decides whether a newly found restored copy replaces this cluster. Handles one
-/// copy per call: the command includes the copy's age, which would go stale while another command commits.
+/// Returns the command that decides whether a newly seen cluster, restored from this one's backup, replaces
+/// this one. Handles one cluster per call: the command includes the time since the restore, which would go
+/// stale while another command commits.
 fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
     let mut successors = replica.endpoint.other_clusters.successors().into_iter();
     let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
     Some(SuccessorCommand::Judge { successor, wall_ms: wall_ms() })
 }
 
-/// On the leader, records outages, and decides whether a restored copy replaces this cluster. `examined_term`
-/// is the last term that was checked for a preceding outage.
+/// On the leader, records outages, and proposes to decide whether a cluster restored from this one's backup
+/// replaces this one. `examined_term` is the last term that was checked for a preceding outage.
 async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     let endpoint = &replica.endpoint;
@@ -116,11 +120,12 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         return Ok(());
     }
     if replica.old_level_error().is_some() {
-        // Skip the outage check: older releases wrote nothing when idle, so a gap in their log is normal.
+        // The log is from an old release whose idle leader wrote nothing, so do not take a gap for an outage.
         *examined_term = Some(term);
         return Ok(());
     }
-    // Record any outage first, since the decision whether a restored copy replaces this cluster is final.
+    // Record any outage before this term first. Recorded outages decide, once and for all, whether a cluster
+    // restored from a backup replaces this one.
     if *examined_term != Some(term) {
         let Some((at_ms, leaderless_ms)) = replica.stamper.term_start(term) else { return Ok(()) };
         if let Some(outage) = outage_before(replica, &view, term, at_ms, leaderless_ms)?
@@ -131,14 +136,16 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         *examined_term = Some(term);
     }
     let Some((quorum_age_ms, outage)) = replica.stamper.last_quorum(term) else { return Ok(()) };
-    // Decide nothing without a recent quorum: an ongoing outage is not recorded until it ends.
+    // Stop here without a recent quorum. An outage is recorded only when it ends, so a restored cluster would
+    // be judged without the current one.
     if quorum_age_ms > replica.config.election_timeout_ms.saturating_mul(2) {
         return Ok(());
     }
     if let Some(outage) = outage
         && view.successors()?.lacks(&outage)
     {
-        // Commit an entry before recording the outage, to prove that no other leader has served meanwhile.
+        // This leader has regained its quorum after an outage. Commit an empty entry in the same term before
+        // recording the outage, to prove that no other leader served during it.
         if propose(replica, Command::Tick).await && replica.metrics().current_term == term {
             propose(replica, Command::Successor(SuccessorCommand::NoteOutage(outage))).await;
         }

@@ -18,7 +18,7 @@ pub fn tell<T>(greeting: &mut Greeting<T>, addrs: &MemberAddrs) {
     greeting.extensions.push((MEMBER_ADDRS, encode(addrs)));
 }
 
-/// Returns the members' addresses from a greeting. An unreadable extension counts as absent.
+/// Returns the member addresses in a peer's handshake message, or `None` if they are missing or unreadable.
 pub fn told<T>(greeting: &Greeting<T>) -> Option<MemberAddrs> {
     greeting.extension(MEMBER_ADDRS)
 }

@@ -43,7 +43,6 @@ pub enum RpcError {
     NoAnswer(String),
 }
 
-/// A connection to a member that has accepted the handshake.
 pub struct Connection {
     pub frames: Frames,
     pub versions: Versions,

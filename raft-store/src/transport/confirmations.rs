@@ -38,7 +38,8 @@ impl Confirmations {
         self.changed.notify_waiters();
     }
 
-    /// Returns whether `member` itself has accepted an append of `term`. Predicted responses do not count.
+    /// Returns whether `member` has accepted an append of `term`. Only its real responses count, not those
+    /// that `known_prefix` synthesizes on the leader.
     pub fn has_accepted(&self, member: u64, term: u64) -> bool {
         self.accepted.lock().get(&member).is_some_and(|sent| sent.term == term)
     }
@@ -60,8 +61,9 @@ impl Confirmations {
         voter_sets.iter().all(|voters| 2 * voters.iter().filter(confirms).count() > voters.len())
     }
 
-    /// Waits until a majority of each voter set has accepted an append of the same term sent after `since`.
-    /// The caller must know that `me` led after `since`, and must apply a timeout.
+    /// Waits until a majority of each voter set has accepted an append sent after `since`, in the same term.
+    /// `me` counts as accepting, so the caller must know that it led after `since`. There is no timeout: the
+    /// caller must add one.
     pub async fn quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) {
         loop {
             let changed = self.changed.notified();
