@@ -30,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
 pub const JOURNAL: &str = "journal";
-/// The file name of the [`EndNote`] in the backend's directory.
 pub const END: &str = "end";
 /// Maximum size of a record, which holds little more than a key's escaped names.
 pub const JOURNAL_BYTES_MAX: u64 = 64 * 1024;
@@ -39,9 +38,7 @@ pub const OUTCOME_BYTES_MAX: u64 = 1024 * 1024;
 pub const VERSION: u32 = 2;
 /// The oldest version of a journal, and the version of an [`EndNote`].
 const VERSION_FIRST: u32 = 1;
-/// The prefix of a journal's header line, before its version.
 const HEAD: &str = "holdfast-journal ";
-/// The prefix of an end note's header line, before its version.
 const END_HEAD: &str = "holdfast-end ";
 const CHECKSUM_DIGITS: usize = 8;
 
@@ -207,7 +204,6 @@ impl Content {
     }
 }
 
-/// The contents of a backend's directory.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
     pub journal: Content,
@@ -222,7 +218,7 @@ pub struct Found {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Boot {
     pub id: String,
-    /// The data directory's random id, which is valid on this machine only: see the drone's module `data_id`.
+    /// The data directory's random id. A directory that is moved to another machine gets a new one.
     pub data_id: String,
 }
 

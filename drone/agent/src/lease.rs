@@ -97,7 +97,7 @@ impl Lease {
     fn next_wake(&self) -> Option<i64> {
         match self.phase {
             Phase::Held | Phase::Ending => Some(self.ask_at.min(self.deadlines.soft_terminate_at)),
-            // A backend whose renewal was prevented may still run until its soft deadline.
+            // An operator has blocked this key's renewal, but the backend may run until its soft deadline.
             Phase::WindingDown => Some(self.deadlines.soft_terminate_at),
             Phase::Soft => Some(self.deadlines.hard_terminate_at),
             Phase::Hard => None,
@@ -196,7 +196,7 @@ impl LeaseKeeper {
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
-            // This key was renewed early to join a batch. Retry at `renew_at`, when renewal may be allowed.
+            // We asked early, to join a batch. Retry at `renew_at`: the operator may allow renewal by then.
             RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
                 lease.ask_at = lease.deadlines.renew_at;
                 None
@@ -324,7 +324,7 @@ impl LeaseKeeper {
     /// Returns the shortest time that any key has from `renew_at` to its soft deadline. `formed` is the
     /// cluster's default lease.
     pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
-        // Check only the first two ttls: `None` (the default lease) and the shortest custom one sort first.
+        // `rounds` is sorted by ttl with `None` (the default lease) first, so its first two give the minimum.
         let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));
         leases.map(|lease| lease.soft_terminate_ms.saturating_sub(lease.renew_ms)).min()
     }

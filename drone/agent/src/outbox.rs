@@ -25,7 +25,6 @@ pub const HOLD_MS: i64 = 50;
 /// The number of unacknowledged reports at which the drone defers new spawns: eight for each backend.
 pub const WAITING_MAX: usize = 8 * crate::admission::BACKENDS_MAX;
 pub const IN_FLIGHT_MAX: usize = 512;
-/// Limit on the number of reports that are resent per [`RESEND_MS`].
 const REPEATED_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -101,7 +100,6 @@ impl Outbox {
         self.waiting.remove(&event_id).map(|report| report.event)
     }
 
-    /// Marks all reports in flight as unsent.
     pub fn session_lost(&mut self) {
         self.unsent.extend(self.in_flight.take_all());
     }

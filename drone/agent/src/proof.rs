@@ -1,8 +1,8 @@
 //! Decides how to prove that a backend is gone, if its guard has left no outcome.
 //!
-//! A scan that finds no marked process proves nothing: the drone may run on a copy of the data directory, in
-//! another PID namespace, with another runtime, or on an engine that does not know the container. The drone
-//! therefore records two facts about the processes that it starts, which a later drone checks:
+//! Finding no process with the backend's `HOLDFAST_BACKEND_DIR` proves nothing: the drone may run on a copy
+//! of the data directory, in another PID namespace, with another runtime, or on a container engine that does
+//! not know the container. So the drone records two facts about its backends, for a later drone to check:
 //!
 //! - The journal names the inode of the guard's log. The guard, its watchdog and the init of its PID
 //!   namespace lock that file until they exit, and the lock is visible from every namespace. A copy of the
@@ -58,7 +58,8 @@ impl Evidence {
             return Proof::Missing;
         }
         if !record.is_container {
-            // Only a backend in a PID namespace can be proved gone. Other processes can hide from a scan.
+            // The guard's log is unlocked, so the init of the backend's PID namespace has exited. Without
+            // such a namespace there is no proof, since processes can hide from a scan.
             return if record.contained { Proof::InitExited } else { Proof::Missing };
         }
         let note = match &self.container_note {

@@ -21,12 +21,13 @@ pub struct RenewalWait {
 }
 
 impl RenewalWait {
-    /// Returns the base timeout: a quarter of the renewal window `room_ms`, leaving time for a failover.
+    /// Returns the shortest timeout: a quarter of `room_ms`, clamped, leaving time to try another controller.
     pub fn first_timeout_ms(room_ms: Option<u64>) -> u64 {
         (room_ms.unwrap_or(u64::MAX) / 4).clamp(FIRST_TIMEOUT_MS_MIN, FIRST_TIMEOUT_MS_MAX)
     }
 
-    /// Returns the current timeout. It leaves a quarter of the renewal window `room_ms` for a failover.
+    /// Returns how long to await a renewal response: twice the previous wait, within limits that leave a
+    /// quarter of `room_ms` for trying another controller.
     pub fn timeout_ms(&self, room_ms: Option<u64>) -> u64 {
         let longest_ms = (room_ms.unwrap_or(u64::MAX) / 4 * 3).min(TIMEOUT_MS_MAX);
         self.previous_ms.saturating_mul(2).min(longest_ms).max(Self::first_timeout_ms(room_ms))
@@ -46,8 +47,8 @@ impl RenewalWait {
         self.since.get_or_insert(now);
     }
 
-    /// Records a renewal response, and stores how long it took in `previous_ms`. That value drops by at most
-    /// the time since the previous response, since a late reply to an older request can seem too fast.
+    /// Records a renewal response, and stores its wait in `previous_ms`. A late reply to an older request can
+    /// look fast, so `previous_ms` may shrink only by the time that has passed since the previous response.
     pub fn answered(&mut self, now: i64) {
         if let Some(since) = self.since.take() {
             let passed_ms = self.answered_at.replace(now).map_or(u64::MAX, |at| now.abs_diff(at));

@@ -31,7 +31,7 @@ pub(super) struct Vacancy {
     /// Whether a file was still open for writing after the backend's end. `None` until checked.
     pub(super) has_stray_writer: Option<bool>,
     pub(super) final_save: FinalSave,
-    /// The store's epoch and the key's files record as of the last successful close of the working copy.
+    /// The store's epoch and the key's files record when the copy was last saved or found to need no save.
     pub(super) settled: Option<(u64, FilesRecord)>,
 }
 
@@ -42,11 +42,10 @@ pub(super) enum FinalSave {
     Due,
     /// The save is in the store, but may not be committed.
     Uploaded { save: Save, parent: Option<SaveId>, reuses: bool },
-    /// The files exceed the named limit. They are not read again until a backend or the operator has acted.
+    /// The files exceed the named limit. They are reread only after another backend ran, or on request.
     TooLarge(String),
 }
 
-/// This drone process's state for one key's files.
 #[derive(Default)]
 pub struct WorkingCopy {
     pub(super) boot: Boot,
@@ -58,7 +57,7 @@ pub struct WorkingCopy {
     pub backlog: Backlog,
     /// When the last attempt to close the working copy ended.
     pub compared_at: Option<Instant>,
-    /// The Raft log may list the key's files as open at this drone, whatever the local metadata says.
+    /// The Raft log may show unsaved files of the key on this drone, whatever the local metadata says.
     pub(super) may_be_open: bool,
     last_attempt: Option<SaveId>,
     /// The last committed save of a running backend. The metadata file may still name an older one.
@@ -72,7 +71,7 @@ pub struct WorkingCopy {
     pub(super) closed_head: Option<Save>,
     /// The last final save failed because of this machine's disk, not the store.
     pub(super) has_disk_failed: bool,
-    /// The key's newest save in a taken-over store is damaged. The key cannot start until it is replaced.
+    /// The key cannot start until its newest save, a damaged one from the store's former owner, is replaced.
     pub(super) awaits_operator: bool,
 }
 
@@ -89,7 +88,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Replaces the cached metadata with `found` from disk. Unchanged metadata keeps its pending sync.
+    /// Caches the metadata `found` on disk. If it is unchanged, keeps the old value and its wait for a sync.
     pub fn refresh(&mut self, found: Option<WorkingCopyMeta>) {
         let notes = self.note.as_ref().zip(found.as_ref());
         if !notes.is_some_and(|(known, found)| known.facts == found.facts && known.backend == found.backend) {
@@ -101,7 +100,6 @@ impl WorkingCopy {
         }
     }
 
-    /// Hands the prepared working copy to a backend.
     pub fn lend(&mut self) {
         self.state = WorkingCopyState::Lent;
         self.own_saves = Some(Vec::new());
@@ -116,7 +114,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Forces the next attempt to close the working copy to reread the files and their record.
+    /// Makes the next attempt at the final save recheck the files, even if they were saved or too large.
     pub fn invalidate_close(&mut self) {
         if let WorkingCopyState::Vacant(vacancy) = &mut self.state {
             vacancy.settled = None;
@@ -126,8 +124,8 @@ impl WorkingCopy {
         }
     }
 
-    /// Handles a key whose files the Raft log lists as open or damaged on this drone. Returns true if they
-    /// must be closed, because the record has changed since they last were.
+    /// Handles a key for which the Raft log shows unsaved or damaged files on this drone. Returns true if the
+    /// drone must check and save them again, because `epoch` or `record` changed since it last did.
     pub fn handle_listed(&mut self, epoch: u64, record: &FilesRecord) -> bool {
         let is_news = !self.is_settled(epoch, record);
         self.may_be_open |= is_news;
@@ -171,7 +169,7 @@ impl WorkingCopy {
         self.note.as_ref().filter(|note| note.is_open())
     }
 
-    /// Returns true if the working copy or its record still has to be closed.
+    /// Returns true if the copy's metadata, or possibly the Raft log, does not yet show the files as saved.
     pub fn is_open(&self) -> bool {
         self.may_be_open || self.open_note().is_some()
     }
@@ -191,7 +189,7 @@ impl WorkingCopy {
         self.awaits_save() && self.backlog.setbacks >= SETBACKS_MAX
     }
 
-    /// Returns true if the copy is only a cache: both its metadata and the Raft log must show it as closed.
+    /// Returns true if the copy is unused, and both its metadata and the Raft log show it as fully saved.
     pub fn may_be_evicted(&self) -> bool {
         self.is_closed() && self.backends == 0 && self.settled().is_some()
     }
@@ -215,9 +213,10 @@ impl WorkingCopy {
             && (self.settled().is_none() || self.is_due_for_comparison(now))
     }
 
-    /// Returns true if a cluster that takes over the store must wait for this drone to report unsaved files.
+    /// Returns true if this drone may have unsaved files from before the store got its new owner, in `epoch`.
+    /// That cluster must wait until the drone has reported them.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
-        // Wait for a closed copy too if `may_be_open`: a start from an earlier epoch may be opening it.
+        // A copy marked as saved counts if `may_be_open`: a start from before `epoch` may be about to use it.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
     }
 

@@ -102,7 +102,7 @@ pub(crate) fn import(
     Ok(tree)
 }
 
-/// Indexes entries by a hash of their directory and name, to avoid a second copy of the names.
+/// Finds a tree entry by its directory and name. The keys are hashes, since the tree already holds the names.
 #[derive(Default)]
 struct Index(HashMap<Hash, u32>);
 

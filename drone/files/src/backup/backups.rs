@@ -41,7 +41,7 @@ fn parse(name: &str) -> Option<(u64, u64)> {
     Some((number.parse().ok()?, part.parse().ok()?)).filter(|&(number, part)| name_of(number, part) == name)
 }
 
-/// Returns the numbers of the backups that have an index, newest first.
+/// Returns the numbers of the complete backups, newest first. Those have part 0, which is written last.
 fn indexed(objects: &[(u64, u64)]) -> Vec<u64> {
     objects.iter().rev().filter(|(_, part)| *part == 0).map(|(number, _)| *number).collect()
 }
@@ -51,7 +51,7 @@ fn damaged(number: u64, why: &str) -> FilesError {
 }
 
 impl Store {
-    /// Stores a backup of the controllers and returns its number. The store must be claimed. May block.
+    /// Stores a backup of the controllers and returns its number. Call `Store::claim` first. May block.
     pub async fn put_controller_backup(&self, made_at_ms: u64, mut backup: impl Read) -> Result<u64> {
         let objects = self.numbered_objects(&Folder::Controllers).await?;
         self.create_private(&Folder::Controllers).await?;

@@ -42,7 +42,7 @@ pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, No
 pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, Some(LANE_TREE_BYTES)));
 
 pub(crate) struct Permit {
-    /// A permit for the transfer's private buffer or, if `shared` is set, for its quota of shared memory.
+    /// Reserves the transfer's private buffer. With `shared`, it counts against its cap on shared memory.
     own: OwnedSemaphorePermit,
     shared: Option<Share>,
 }
@@ -142,7 +142,7 @@ impl Transfer {
         if self.cancelled.load(Relaxed) { Err(cancelled()) } else { Ok(()) }
     }
 
-    /// Waits until the namespace's throttle admits `bytes`. Data that fits the private buffer is exempt.
+    /// Waits while this namespace is rate-limited in favour of others, unless `bytes` fit the private buffer.
     pub async fn pace(&self, load: Load, bytes: usize) -> ThrottlePermit {
         if bytes <= OWN_BUFFER_BYTES {
             return ThrottlePermit::default();

@@ -30,7 +30,8 @@ impl Progress {
         counters.total.max(counters.done)
     }
 
-    /// Counts the entries, blocks and requests handled, including by transfers ahead of this queued one.
+    /// Returns the number of entries, blocks and requests handled. While this transfer is queued, the work of
+    /// those ahead of it counts too, so that it does not look stalled.
     pub fn steps(&self) -> u64 {
         let counters = &mut *self.0.lock();
         if let Some((others, counted)) = &mut counters.behind {

@@ -144,7 +144,8 @@ impl Throttle {
         self.has_neighbour(namespace, 0) && (load == Load::PackUpload || (self.is_busy)())
     }
 
-    /// Returns the namespace's semaphore for `load`, or `None` while a burst of transfers is unthrottled.
+    /// Returns the semaphore that limits the namespace's `load`. Returns `None` during the first
+    /// `FULL_SPEED_FOR` of a series of uploads or downloads, which is not limited.
     fn permits(&self, namespace: &str, load: Load) -> Option<Arc<Semaphore>> {
         let now = Instant::now();
         let state = &mut *self.state.lock();
@@ -196,7 +197,8 @@ impl Throttle {
     }
 }
 
-/// Holds `permit` until the returned sender is dropped, and then for the cooldown.
+/// Holds `permit` until the returned sender is dropped, and then for `cooldown_factor` times that long.
+/// Uploads get no extra time. Other work that exceeds `HOLD_MAX` gives up the permit at that point.
 fn hold(permit: OwnedSemaphorePermit, load: Load, cooldown_factor: u32) -> oneshot::Sender<()> {
     let (holds, ended) = oneshot::channel();
     let began = Instant::now();

@@ -85,7 +85,7 @@ fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
     let mut has_older = false;
     catalog.each_item(|item| {
         if let (Part::Node { node: saved, .. }, Some(found)) = (item.part, found.get(&item.id)) {
-            // Some archives and file systems keep only whole seconds, so round such a time up.
+            // A restored file may have only whole seconds. Round up, so that it does not look older.
             let nanos = if found.mtime_nanos == 0 { u32::MAX } else { found.mtime_nanos };
             has_older |= (found.mtime_seconds, nanos) < (saved.mtime_seconds, saved.mtime_nanos);
         }

@@ -1,6 +1,7 @@
 //! Cuts a file into chunks, based on its extents in the last save. This module does no IO.
 //!
-//! A block is stored whole, or in pieces so that a small change uploads little. Pieces grow the listing, so:
+//! A 64 KiB block is stored whole, or split into 4 KiB pieces so that a small change uploads little. Each
+//! piece adds an extent to the save's file listing, so splitting is limited:
 //!
 //! - Only the first [`SPLITS_MAX`] changed blocks of a previously saved file are split.
 //! - Beyond [`SPLIT_BLOCKS_MAX`] split blocks in a file, as in a log, the first unchanged ones are rejoined.
@@ -11,12 +12,11 @@ use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_128;
 
 const SPLITS_MAX: usize = 16;
-/// The most blocks of a file that stay split: 8 MiB, twice the size at which SQLite restarts its WAL.
+/// The most blocks per file kept in 4 KiB pieces: 8 MiB, twice the size at which SQLite restarts its WAL.
 const SPLIT_BLOCKS_MAX: usize = 128;
 const PIECES_PER_BLOCK: usize = BLOCK_BYTES / PIECE_BYTES;
 const MEMO_BLOCKS_MAX: usize = 2 * SPLIT_BLOCKS_MAX;
 
-/// A chunk of a file that has been read, and may not be stored yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub position: u64,

@@ -58,7 +58,7 @@ struct LiveState {
     base: Option<Base>,
     audit: AuditCursor,
     memo: PieceMemo,
-    /// Until this time, a capture pauses the backend without first trying to read while it runs.
+    /// Until this time, a save freezes the backend's processes without first trying to read while they run.
     cooldown_until: Instant,
 }
 
@@ -137,7 +137,8 @@ impl LiveFiles {
         false
     }
 
-    /// Runs a full audit after the backend has ended, to count missed changes to metadata. Blocks.
+    /// Rechecks all metadata after the backend has ended, to count changes that tracking missed. Returns the
+    /// files that are still assumed to equal the last save. Blocks.
     pub(crate) fn audit_at_end(self, mut step: impl FnMut() -> Result<()>) -> Result<AssumedUnchanged> {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         *base = None;
@@ -163,7 +164,7 @@ impl LiveFiles {
         is_complete && !tracker.changes.needs_capture() && tracker.changes.doubtful.is_empty()
     }
 
-    /// Returns true if the running backend's files were saved. Such a save may have missed changes. Blocks.
+    /// Returns true if a save was made while the backend ran. Its change tracking may be incomplete. Blocks.
     pub(crate) fn has_saved(&self) -> bool {
         block_on(self.state.lock()).tracker.changes.base.is_some()
     }
@@ -253,14 +254,15 @@ impl LiveState {
         Ok(false)
     }
 
-    /// Rereads files that may have changed unnoticed. Returns false if one differs, or needs a pause to tell.
+    /// Compares files that may have changed unnoticed with the last save. Returns false if one differs, or if
+    /// it can be read reliably only by freezing the backend's processes.
     fn check_doubts(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.wait_out_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // Ask whether the backend maps these files or uses direct I/O, since a "no" avoids rereading them
-        // later. Skip that if a client is waiting (`Exact`) and the files are cheap to reread.
+        // Inspect the backend's processes for mappings or direct I/O on these files: finding none avoids
+        // rereading them later. Skip that if a client is waiting (`Exact`) and they are cheap to reread.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = WriterCache::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -283,15 +285,16 @@ impl LiveState {
         Ok(true)
     }
 
-    /// Attaches the tracker to `base`'s catalog. `is_parent` means that `base` is the last committed save.
+    /// Matches the tracked files to their entries in the save `base`. Unless `is_parent` (`base` is the last
+    /// committed save), a file that is matched by its path is reread whatever its timestamps say.
     fn attach(&mut self, base: &mut Base, is_parent: bool, packer: &Packer) -> Result<()> {
         let tracker = &mut self.tracker;
         let known = tracker.changes.base.take();
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // Rescan until no directory is renamed during a scan. Old timestamps prove that a file is still
-            // at its saved path only if they were read after that path was resolved.
+            // Rescan until no directory is renamed during a scan. An old timestamp shows that a file has not
+            // moved since the save only if it was read after the file's path was determined.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;

@@ -23,12 +23,12 @@ pub struct BackupGeneration {
     pub keys: u64,
     /// The total size of the keys' last saves.
     pub bytes: u64,
-    /// The number of keys that were damaged or not copied. They keep the previous generation's saves.
+    /// The number of keys that were damaged or not copied. This run lists their saves from the run before.
     pub failed_keys: u64,
     /// The number that identifies the backup of the controllers' state made with this generation.
     pub controllers: Option<u64>,
-    /// When the next generation was made, by the backup's own clock. Age counts from here, so that a gap
-    /// between backup runs expires nothing.
+    /// When the next backup run was made, by `GenerationIndex::clock_ms`. This run's age counts from then, so
+    /// that a long gap between runs does not expire it.
     pub(super) superseded_ms: Option<u64>,
 }
 
@@ -84,7 +84,7 @@ impl GenerationIndex {
             };
             let [is_hourly, is_daily] = [HOUR_MS, DAY_MS].map(&mut is_last_of);
             let Some(superseded_ms) = it.superseded_ms else { return true };
-            // Keep the newest good older generation too, since this run may yet find the new one damaged.
+            // Also keep the newest flawless earlier generation, as this run may yet find the new one damaged.
             let is_last_good = is_last_of(u64::MAX);
             let age_ms = self.clock_ms.saturating_sub(superseded_ms);
             let is_scheduled = age_ms < HOUR_MS || (is_hourly && age_ms < DAY_MS) || is_daily;

@@ -12,13 +12,13 @@ pub(super) struct RunStamp {
     pub clock_ms: u64,
 }
 
-/// The reason to keep a save that is in no retained generation.
+/// Why a save stays in the backup even if no retained backup run (generation) includes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SaveHold {
     /// Keep the save for one retention period from this time, which is on the backup's own clock.
     Since(u64),
-    /// Kept until the key is deleted, because a restored cluster continued without this save.
+    /// Kept until the key is deleted, because the cluster was restored to a state without this save.
     SetAside,
 }
 
@@ -41,7 +41,7 @@ impl KeptSave {
         Self { save, name, damage: None, since: now.generation, until: None, hold }
     }
 
-    /// Returns true if a restored cluster continued without this save.
+    /// Returns true if the cluster was restored to a state without this save, and went on from there.
     pub fn is_set_aside(&self) -> bool {
         self.hold == Some(SaveHold::SetAside)
     }
@@ -51,7 +51,6 @@ impl KeptSave {
     }
 }
 
-/// The saves that a backup has of one key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptSaves {
     /// The saves, in the order in which they were added.
@@ -61,7 +60,7 @@ pub struct KeptSaves {
     pub unreadable: Option<(SaveId, String)>,
     /// The cluster's epoch when the checkpoints were recorded. A restore of the cluster raises it.
     epoch: u64,
-    /// When the key's saves were last read in full, by the backup's own clock.
+    /// When the key's saves were last read in full, by `GenerationIndex::clock_ms`.
     pub(super) read_ms: u64,
 }
 
@@ -118,8 +117,8 @@ impl KeptSaves {
         self.saves.push(KeptSave::new(save, None, hold, now));
     }
 
-    /// Records the key's checkpoints. If a checkpoint has vanished and the cluster was restored meanwhile,
-    /// its save is kept, since the restore may have lost it.
+    /// Records the key's checkpoints (its named saves). If one is gone and the cluster was restored since the
+    /// last run, its save never expires, because the restore may have lost it by accident.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };

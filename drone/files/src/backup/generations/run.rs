@@ -36,7 +36,7 @@ pub struct BackupSettings {
     pub reads_all: bool,
     pub cluster_id: String,
     pub cluster_ms: u64,
-    /// The epoch of the cluster's ownership claim on the store that is backed up.
+    /// The epoch in which the cluster owns the store that is backed up. Each new owner gets a higher one.
     pub epoch: u64,
     /// The wall-clock time, which labels the generation.
     pub wall_ms: u64,
@@ -73,7 +73,7 @@ pub struct BackupRun<'a> {
 }
 
 impl<'a> BackupRun<'a> {
-    /// Starts a run and records its retention period. `target` must have the source's ownership claims.
+    /// Starts a run and records its retention period. The source's records of its owners must be in `target`.
     pub async fn begin(target: &Store, source: Source<'a>, settings: BackupSettings) -> Result<Self> {
         let mut backup = Backup::open(target).await?;
         let keep_ms = settings.keep_ms.or(backup.retention_ms).unwrap_or(DEFAULT_KEEP_MS);

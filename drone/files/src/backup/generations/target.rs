@@ -116,7 +116,7 @@ impl Backup {
                 (Ok(manifest), _) => kept.advance(manifest.save, &manifest.earlier, hold, now),
                 (Err(_), Some(deletion)) => kept.advance(deletion, &[], hold, now),
                 (Err(why), None) if known.is_none() => kept.unreadable = Some((id, why)),
-                // Skip an incomplete save: an unfinished run copied its manifest just for the data in it.
+                // Skip an incomplete save. An interrupted run copied its manifest only for the chunks in it.
                 (Err(_), None) => {}
             }
         }
