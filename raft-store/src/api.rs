@@ -95,13 +95,13 @@ pub struct Answer {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum MemberChange {
-    /// Adds the process that waits at this address as a learner, which is promoted once it has caught up.
+    /// Adds the process at this address, which is in no cluster yet, as a learner. It votes once caught up.
     Add {
         /// The new member's `HOST:PORT`, at which it must be reachable.
         peer_addr: String,
     },
-    /// Changes a member's address, keeping its id and disk. If `id` was never used and a new process waits at
-    /// the address, adds that process under `id`.
+    /// Changes a member's address, keeping its id and disk. If no member ever had `id`, and the process at
+    /// the address belongs to no cluster yet, adds that process as member `id`.
     Move {
         id: u64,
         /// The member's new `HOST:PORT`, at which it must be reachable.
@@ -231,8 +231,8 @@ impl Clone for ReadPoint {
 }
 
 impl ReadPoint {
-    /// Runs `read`, which must scan one table once. Also returns the log index that the scan reflects, which
-    /// can be larger than `applied`.
+    /// Runs `read`, and returns its result with the log index that its last scan saw, which can be newer than
+    /// `self.applied`. `read` must scan one table once, so that this index holds for all its rows.
     pub fn dated<T, E>(
         &self,
         read: impl FnOnce(&View<DatedState<'_>>) -> Result<T, E>,
@@ -250,7 +250,6 @@ pub struct LeaderInfo {
     pub url: Option<String>,
 }
 
-/// How the replicas' checksums compare, as far as this replica knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChecksumStatus {
     pub state: ChecksumState,
@@ -262,7 +261,6 @@ pub struct ChecksumStatus {
     pub differing: Vec<u64>,
 }
 
-/// The verdict of the checksum comparison for this replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ChecksumState {
     /// Too few checksums are known, and none contradicts another.
@@ -315,7 +313,7 @@ pub struct MemberStatus {
     pub version: Option<String>,
     /// The newest format level that the member supports, once it has reported it.
     pub format_level_max: Option<u32>,
-    /// Whether the member votes. While there is a leader, true only once its promotion is complete.
+    /// Whether the member votes. While a leader is known, a promotion counts only once it is committed.
     pub voter: bool,
     /// Whether the member has responded recently. `None` unless this replica leads.
     pub answers: Option<bool>,

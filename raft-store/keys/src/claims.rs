@@ -1,8 +1,9 @@
 //! Makes acquiring a lock idempotent and revocable with a *claim*: a request id that is stored with the key.
 //!
-//! All attempts of a request carry the same claim. The first one applied acquires the key. Later ones get the
-//! same token, but only after a controller has renewed the key. So until the first renewal, only the first
-//! attempt can have handed out the token. If it did not, the key can be freed at once (invariant 1).
+//! All attempts of a request carry the same claim. The first one applied acquires the key. A later one gets
+//! the same token, but its controller renews the key before it responds. So until the first renewal, only the
+//! first attempt can have sent the token to the client. If it did not, no client works under the lock, and
+//! the key can be freed at once without risking two holders (invariant 1).
 
 use crate::commands::{Lock, Withdrawal};
 use crate::context::EntryContext;
@@ -35,8 +36,8 @@ pub fn claim_lock(
     })
 }
 
-/// Frees a lock whose fencing token no client has received, and returns whether it did. The caller must
-/// refuse later attempts of a withdrawn claim.
+/// Frees a lock whose fencing token no client has received, and returns whether it did. If `what` cancels a
+/// whole request (`Withdrawal::Claim`), the caller must refuse later retries of that request.
 pub fn withdraw(
     cx: &mut EntryContext<impl Platform>,
     name: KeyName,

@@ -74,7 +74,7 @@ pub struct RenewKey {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LockClient {
     pub namespace: String,
-    /// An id that the client picks to group its locks. Only their tokens authorize a renewal.
+    /// An id that the client picks to group its locks. It grants nothing: renewal needs each lock's token.
     pub id: u128,
 }
 

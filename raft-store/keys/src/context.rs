@@ -68,7 +68,6 @@ impl<'s, 'b, P> EntryContext<'s, 'b, P> {
         self.txn.put(table, row.into(), encode_at(record, self.format_level));
     }
 
-    /// Writes `record`, or deletes the row if there is none.
     pub fn put_or_delete(&mut self, table: Table, row: Vec<u8>, record: Option<&impl Format>) {
         match record {
             Some(record) => self.put(table, row, record),

@@ -27,7 +27,6 @@ pub struct KeyEventRecord {
     pub time_ms: u64,
     pub namespace: String,
     pub name: String,
-    /// The fencing token of the holder that the event is about.
     pub token: FencingToken,
     pub change: KeyChange,
 }
@@ -47,8 +46,8 @@ pub enum KeyChange {
         drone: String,
         from: Option<Save>,
     },
-    /// A lock was freed. Repeats the acquisition's details, since its event may have been overwritten. Below
-    /// `FORMAT_LEVEL_LOCK_ENDS`, a lock ends with `Released` or `Expired` instead.
+    /// A lock was freed. Repeats details of the `Acquired` event, which may have been overwritten. At format
+    /// levels below `FORMAT_LEVEL_LOCK_ENDS`, `Released` or `Expired` is recorded instead.
     LockEnded {
         holder: String,
         ttl_ms: u64,
@@ -60,7 +59,7 @@ pub enum KeyChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum LockEnd {
     Released,
-    /// The holder missed a deadline, ended its work, and released the key before it expired.
+    /// The holder missed a deadline of its lease, ended its work, and released the key before it expired.
     GivenBack,
     Expired,
     /// A request stopped the lock's holder, or forbade its renewals so that it lost the lock.
@@ -89,8 +88,8 @@ pub impl<R: ReadState> View<R> {
                 beyond = middle;
             }
         }
-        // Read the ring buffer's write position again, since new events may have overwritten old ones during
-        // the search. The event before `first`, if any, must still be there to prove that none was missed.
+        // Read the ring buffer's write position again, since the search may have raced with new events.
+        // `first` is known to be the next event only if its predecessor, if any, has not been overwritten.
         let (end, _) = key_events_end(self)?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
         Ok(is_known.then_some(first))
@@ -106,7 +105,8 @@ pub impl<R: ReadState> View<R> {
         Ok((from >= end.saturating_sub(u64::from(kept))).then_some(events))
     }
 
-    /// Returns the oldest position for which [`Self::key_event_after`] still finds the next event.
+    /// Returns the oldest position (log index, event within that entry) from which a watcher can resume with
+    /// [`Self::key_event_after`] and miss no event.
     fn oldest_key_position(&self) -> Result<(u64, u32), StateError> {
         let (end, kept) = key_events_end(self)?;
         match end.saturating_sub(u64::from(kept)) {
@@ -150,7 +150,6 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Appends an event to the ring buffer, and notifies watchers.
 pub fn record_event(
     cx: &mut EntryContext<impl Platform>,
     key: KeyName,

@@ -17,8 +17,8 @@ pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
 /// Most drones and clients whose renewal rounds one expiry sweep examines.
 pub const SWEEP_ROUNDS_MAX: usize = 256;
-/// Limits the lease pages that one sweep rewrites for expired renewal rounds, in units of [`PAGES_PER_DRONE`]
-/// pages, which is the cost of one drone's round.
+/// A sweep stops dissolving expired renewal rounds once it has rewritten about this many times
+/// [`PAGES_PER_DRONE`] lease pages. That is the cost of this many drones' rounds.
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most lease pages that one expiry sweep reads.
 pub const SWEEP_PAGES_MAX: usize = 256;

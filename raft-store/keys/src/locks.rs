@@ -114,8 +114,8 @@ pub fn mark_managed(cx: &mut EntryContext<impl Platform>, name: KeyName) -> Resu
     Ok(())
 }
 
-/// Returns the record and ttl of the lock with this token, even if it has expired. Ignores a backend's key,
-/// which only the backend's termination may release.
+/// Returns the record and ttl of the lock with this token, even if it has expired. Returns `None` if a
+/// backend holds the key, because such a key may be released only by the backend's termination.
 fn find_lock(
     cx: &EntryContext<impl Platform>,
     held: &LockToken,

@@ -64,7 +64,7 @@ pub enum KeyNotice {
 pub struct Tally {
     /// Keys that expired instead of being released. Each indicates a lost drone or program.
     pub expired_keys: u64,
-    /// Keys renewed late: past halfway from the time when the renewal was due to the backend's SIGTERM.
+    /// Keys renewed late, which is after the midpoint between the lease's renewal time and its SIGTERM time.
     pub late_renewals: u64,
 }
 
@@ -85,7 +85,8 @@ pub enum RenewOutcome {
 }
 
 impl RenewOutcome {
-    /// Returns the granted lease, or `None` if the key was not renewed. `formed` is the cluster's default.
+    /// Returns the granted lease, or `None` if the key was not renewed. `formed` is the default lease, set
+    /// when the cluster was formed.
     pub fn granted(self, formed: &LeaseConfig) -> Option<LeaseConfig> {
         match self {
             Self::Renewed => Some(*formed),

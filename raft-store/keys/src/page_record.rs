@@ -21,8 +21,8 @@ appended_field!(LeasePage, indexed_at_ms: Option<u64>);
 pub struct LeasePage {
     /// Sorted by id; at most [`LEASES_PER_PAGE_MAX`]. An empty page remains until it is swept.
     pub leases: Vec<PagedLease>,
-    /// The time under which the index `page_expiry` lists this page. `None` if the page was last indexed at
-    /// format level 1. Such a page accepts only keys with the cluster's default ttl.
+    /// The time under which the index `page_expiry` lists this page, or `None` if indexed at format level 1.
+    /// The entry then cannot be moved to an earlier time, so the page accepts only keys with the default ttl.
     pub indexed_at_ms: Option<u64>,
 }
 
@@ -36,7 +36,8 @@ pub struct PagedLease {
     pub renewable: Renewable,
 }
 
-/// Caches whether a key may be renewed. The first two variants must stay encoded like `false` and `true`.
+/// Caches whether a key may be renewed. The first two variants must stay encoded like `false` and `true`, so
+/// that pages which store this field as a `bool` can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Renewable {
     /// Not cached: the next renewal must read the records of the backend and the key.

@@ -6,10 +6,10 @@
 //!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
 //! ```
 //!
-//! Each page has one entry in the index `page_expiry`, no later than the first expiry of its keys outside
-//! renewal rounds. Renewals leave that entry stale, a sweep advances it, and a lease that expires sooner
-//! moves it back. Sweeps delete empty pages, but never visit a page that had only keys in rounds, so such a
-//! page is deleted with its last lease.
+//! "Leaving" means that the cluster has given up the key's backend. The index `page_expiry` lists each page
+//! once, no later than the first expiry of its keys outside renewal rounds. Renewals do not change that time,
+//! an expiry sweep moves it forward, and a lease that expires sooner moves it back. Sweeps drop empty pages.
+//! A page with only keys in rounds is never due for a sweep, so it is deleted when its last lease is removed.
 
 use crate::context::EntryContext;
 use crate::page_record::{LeasePage, PagedLease, Renewable};

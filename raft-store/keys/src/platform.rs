@@ -17,7 +17,6 @@ pub trait Platform: Sized {
     fn key_freed(cx: &mut EntryContext<Self>, name: KeyName, key: &KeyRecord) -> Result<(), StateError>;
 }
 
-/// The fields of a backend that a renewal needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackendLease {
     pub key: KeyConfig,

@@ -49,7 +49,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::LeasePages, row_key)
     }
 
-    /// Returns all lease pages of a drone or client, each with its row key.
     fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
         let start = renewer.row();
         let end = renewer.numbered_page(PAGES_PER_DRONE);

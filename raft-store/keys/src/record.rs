@@ -17,24 +17,26 @@ pub struct KeyRecord {
     pub acquired_at_ms: u64,
     /// When the lease expires. For a [paged](Self::paged) key this is stale on disk, and reads correct it.
     pub expires_at_ms: u64,
-    /// The key's time in the expiry index, or [`Self::PAGED`]. Only expiry sweeps advance it, not renewals.
+    /// The time under which the expiry index lists the key, or [`Self::PAGED`]. A renewal leaves it
+    /// unchanged, and the expiry sweep later moves it to the real expiry.
     pub indexed_at_ms: u64,
     /// The request that acquired the lock, if it is one that can be retried (`Command::Claim`).
     pub claim: Option<Claim>,
     /// The id of the [`crate::LockClient`] that renews this lock in one of its lease pages.
     pub client: Option<u128>,
-    /// True if the program releases this lock itself when its work ends, so an operator should not.
+    /// True if the program releases this lock itself when its work ends. An operator should not release it,
+    /// since the program would keep working beside the next holder.
     pub is_managed: bool,
     /// True if a request has stopped this lock. `allow_renew` is then permanently false.
     pub is_stopped: bool,
 }
 
-/// The request that acquired a key for a program.
+/// Identifies the request that acquired a lock, so that the request can be retried or cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Claim {
     pub id: u128,
-    /// The id of the attempt that acquired the key. The first renewal clears it, because from then on a retry
-    /// of the request may also have handed out the token.
+    /// The id of the attempt that acquired the key, as long as no other attempt of the request can have sent
+    /// the token to the client. The first renewal clears it, since a retry renews before it responds.
     pub only_attempt: Option<u64>,
 }
 
@@ -48,7 +50,8 @@ pub enum KeyHolder {
     Program {
         /// The name that the program reports. Informational only.
         name: String,
-        /// The lock's ttl. Never above the cluster's maximum, so the wait after a restore outlasts it.
+        /// The lock's ttl. It never exceeds the cluster's maximum ttl, so the lock expires within the time
+        /// for which a cluster restored from a backup refuses acquisitions.
         expiry_ms: u64,
     },
 }
@@ -70,8 +73,8 @@ impl KeyRecord {
         }
     }
 
-    /// Returns whether a retry with claim `id` gets the key's token. Like an idempotency record, a claim
-    /// times out, because a caller may reuse its `Idempotency-Key` for the next run of its job.
+    /// Returns whether the request `id` acquired this lock, so that its retry gets the same token. This ends
+    /// with the lease or after `IDEMPOTENCY_KEEP_MS`, since a job's next run may reuse its `Idempotency-Key`.
     pub fn is_claimed_by(&self, id: u128, now_ms: u64) -> bool {
         self.claim.is_some_and(|claim| claim.id == id)
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))

@@ -41,8 +41,8 @@ pub fn renew_keys(
         let stored = cx.view().lease_page(&row_key)?;
         let is_new = stored.is_none();
         let mut page = stored.unwrap_or_default();
-        // Let keys join a shared renewal round only if we know their page's time in the index `page_expiry`,
-        // because a key that leaves the round may have to lower that time.
+        // Keys may join a renewal round only if their page's time in the index `page_expiry` is known,
+        // because that entry may have to move to an earlier time when a key leaves the round.
         let joins = mode == RenewMode::JoinRounds && (is_new || page.indexed_at_ms.is_some());
         for &(_, at) in of_page {
             let item = &items[at];
@@ -84,7 +84,7 @@ pub fn renew_round(
     request: &RenewRound,
 ) -> Result<Option<RenewOutcome>, StateError> {
     if cx.superseded_by.is_some() {
-        // Refuse, since a restored cluster has replaced this one. The caller's key-by-key retries fail too.
+        // A restored cluster has replaced this one. The caller retries each key singly, and is refused again.
         return Ok(None);
     }
     let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
@@ -116,7 +116,7 @@ pub fn renew_round(
     }
     let lease = cx.cluster()?.lease.or_ttl(own_ttl_ms);
     if is_late(cx, renewer, round.expires_at_ms, &lease) {
-        // Count late renewals key by key, since some keys may have been renewed individually in between.
+        // The round is late, but keys that were renewed individually since may not be, so check each key.
         for member in cx.view().members(renewer, own_ttl_ms)? {
             count_if_late(cx, renewer, member.expires_at_ms.max(round.expires_at_ms), &lease);
         }

@@ -24,7 +24,6 @@ impl From<DroneId> for Renewer<'_> {
 }
 
 impl<'a> Renewer<'a> {
-    /// Returns the row key of this drone or client in the table `rounds`.
     pub fn row(self) -> Vec<u8> {
         match self {
             Self::Drone(id) => row_keys::drone(id),
@@ -34,14 +33,12 @@ impl<'a> Renewer<'a> {
         }
     }
 
-    /// Returns the row key of page `number` in `lease_pages`.
     pub fn numbered_page(self, number: u8) -> Vec<u8> {
         let mut key = self.row();
         key.push(number);
         key
     }
 
-    /// Returns the row key of the page that lease `id` belongs to.
     pub fn page(self, id: &str) -> Vec<u8> {
         self.numbered_page(page_number(id))
     }
@@ -57,7 +54,6 @@ impl<'a> Renewer<'a> {
     }
 }
 
-/// Hashes a lease's `id` to one of its renewer's pages.
 pub fn page_number(id: &str) -> u8 {
     xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
 }

@@ -3,15 +3,15 @@
 //! ```text
 //!   renewable in its page ───JoinRounds───▶ member ◀──RenewRound──┐
 //!            ▲                                │ └─────────────────┘
-//!            └────────────────────────────────┘ not named, invalidated, freed, or the round has expired
+//!            └────────────────────────────────┘ left out of a renewal, invalidated, freed, or round expired
 //! ```
 //!
 //! A key joins only when it has just been renewed, and leaves with its current expiry, so neither step
-//! changes the expiry. Both raise the round's serial. A granted [`crate::RenewRound`] has therefore renewed
-//! exactly the keys that its proposer saw.
+//! changes the expiry. Both raise the round's `serial`, a version number that a [`crate::RenewRound`] must
+//! match. A granted one has therefore renewed exactly the keys that the proposing controller saw.
 //!
-//! Each row of `rounds` has one entry in `round_expiry`, no later than its first expiry. A sweep advances
-//! that entry, or dissolves an expired round, whose keys are then swept with their pages.
+//! The index `round_expiry` lists each row of `rounds` once, no later than its first expiry. An expiry sweep
+//! moves that time forward, or dissolves an expired round, whose keys are then swept with their lease pages.
 
 use crate::context::EntryContext;
 use crate::limits::ROUNDS_PER_DRONE_MAX;

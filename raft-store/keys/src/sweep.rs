@@ -1,4 +1,5 @@
-//! Frees expired keys in bounded batches, to reclaim space and wake waiters. No acquisition waits for this.
+//! Frees expired keys in bounded batches, to reclaim space and wake waiters. An acquisition does not depend
+//! on this sweep, since it frees an expired key itself.
 
 use crate::commands::SweepKey;
 use crate::context::EntryContext;
@@ -17,7 +18,8 @@ use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::KeyName;
 
-/// Frees the expired keys in lease pages, in renewal rounds, and in the proposer's list `seen`.
+/// Frees expired keys: those in lease pages and renewal rounds, and those in `seen`, which the proposing
+/// controller found due in the expiry index.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {
     for key in seen.iter().take(SWEEP_KEYS_MAX) {
         sweep_key(cx, key)?;
@@ -63,7 +65,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // Count at most one page rewrite per lock, so that one sweep covers many small clients.
+                // A client with few locks has few pages. Charge it less, so one sweep covers many clients.
                 Renewer::Client { .. } => pages.min(members),
             };
         }

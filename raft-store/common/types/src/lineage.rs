@@ -1,4 +1,5 @@
-//! Decides which states and saves belong to the same history of restores. No IO.
+//! Decides which states (snapshots of a cluster's database) and saves (snapshots of a key's files) belong to
+//! the same line of restores from backups. No IO.
 //!
 //! Restoring a backup starts a branch. Its log indexes, fencing tokens and store epochs exceed those of its
 //! parent cluster, even if the parent keeps running and writes later. They therefore give an order only
@@ -45,8 +46,8 @@ pub fn branches(states: &[KnownState]) -> Vec<usize> {
     (0..states.len()).filter(|&number| !is_continued(&states[number].at)).collect()
 }
 
-/// Returns the index of the state without descendants in `own`'s cluster. If there is none, returns the only
-/// such state that descends from `own`.
+/// Picks, among the `states` that have no descendants, the one that continues the log position `own`: the one
+/// in the same cluster, or else the only one that descends from `own`. Returns its index.
 pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     let mut found = branches(states);
     if let Some(&same) = found.iter().find(|&&number| states[number].at.cluster_id == own.cluster_id) {
@@ -56,14 +57,15 @@ pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     if found.len() == 1 { found.pop() } else { None }
 }
 
-/// A cluster's id, and the epoch in which it claimed a store. Stores and backups list them oldest first.
+/// An owner of a file store: a cluster's id, and its epoch, which counts the store's owners from 1. Stores
+/// and backups list their owners oldest first.
 pub type StoreClaim = (String, u64);
 
-/// Where a state's parent cluster is not among `states`, links the state to its nearest ancestor in `claims`,
-/// the list of clusters that have owned the store. `as_of_ms` has the wall-clock time of each state.
+/// Returns `states`, with each state whose parent cluster is missing linked to its nearest known ancestor in
+/// `claims`, the clusters that have owned the file store.
 ///
-/// An ancestor's state from after the restore has diverged, and is not linked. `claims` lack the time of the
-/// restore, so it is read from the log index: a restored log starts at the wall clock in microseconds.
+/// An ancestor's state is not linked if its wall-clock time (`as_of_ms`) is after the restore: it has
+/// diverged. The restore's time comes from the log index, which a restore sets to the wall clock in µs.
 pub fn link_by_claims(states: &[KnownState], as_of_ms: &[u64], claims: &[StoreClaim]) -> Vec<KnownState> {
     let state_of = |id: &str| states.iter().zip(as_of_ms).find(|(state, _)| state.at.cluster_id == id);
     let ancestor = |state: &KnownState| {
@@ -90,13 +92,14 @@ pub struct FilesSources<'a> {
     pub copies: &'a [StoreClaim],
     pub backup: &'a [StoreClaim],
     pub restored_from: Option<&'a StatePosition>,
-    /// The controllers' states in the backup. They matter only if no replica of the built-in store survives.
+    /// The controller snapshots in the backup, which show how its clusters descend from each other. Used only
+    /// if no replica of the built-in store survives.
     pub states: &'a [KnownState],
 }
 
 impl<'a> FilesSources<'a> {
-    /// Returns the clusters that the backup lists as owners of the store, up to the last one from which the
-    /// surviving replicas or the restored state descend. Later ones diverged, but wrote to the same backup.
+    /// Returns the backup's list of the store's owner clusters, cut off after the last ancestor of the
+    /// surviving replicas or the restored state. The rest diverged, but wrote to the same backup.
     pub fn shared_claims(&self) -> &'a [StoreClaim] {
         let backup = self.backup;
         let last = backup.iter().rposition(|(id, _)| self.belongs(id));
@@ -106,7 +109,8 @@ impl<'a> FilesSources<'a> {
     fn belongs(&self, cluster_id: &str) -> bool {
         let is_restored = self.restored_from.is_some_and(|from| from.cluster_id == cluster_id);
         if is_restored || !self.copies.is_empty() {
-            // Prefer the surviving replicas' list of the store's owners: it may be newer than the backup's.
+            // Accept the restored cluster's parent, and any owner that the surviving replicas list. Their
+            // list of the store's owners may be newer than the backup's.
             return is_restored || has_claim(self.copies, cluster_id);
         }
         let Some(from) = self.restored_from else { return true };
@@ -115,18 +119,18 @@ impl<'a> FilesSources<'a> {
         is_root || state.is_some_and(|state| includes(self.states, &state.at, from))
     }
 
-    /// Returns true if the backup's `save` is in the history of the clusters `taken`, which come from
-    /// [`Self::shared_claims`]. `head` is the key's latest save according to the most recent backup run.
+    /// Returns true if the backup's `save` is in the history of `taken`, the clusters whose saves are copied
+    /// ([`Self::shared_claims`]). `head` is the key's latest save according to the last backup run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
-        // If `taken` has all of the store's owners in the backup, reject a save newer than `head`. Such a
-        // save must have been left in the backup by a different restored cluster.
+        // If `taken` includes every owner that the backup lists, `head` is the newest save of their history.
+        // Reject a newer save, since a different restored cluster must have left it in the backup.
         let is_owners = taken.len() == self.backup.len();
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }
 
-    /// Returns true if the surviving replicas may have saves from outside the history of the clusters
-    /// `taken`. The operator must be shown those, since the restored cluster picks saves by id alone.
+    /// Returns true if the store's surviving replicas may hold file saves from outside the history of the
+    /// clusters in `taken`. The operator must see such saves, since the restored cluster picks by id alone.
     pub fn may_mix(&self, taken: &[StoreClaim]) -> bool {
         let (Some((owner, _)), Some((source, _))) = (self.copies.last(), taken.last()) else { return false };
         let has_other_state = self.restored_from.is_some_and(|from| from.cluster_id != *owner);

@@ -50,7 +50,6 @@ impl FromStr for MachineRole {
     }
 }
 
-/// Formats `roles` as the value of `--roles`.
 pub fn roles_text(roles: &BTreeSet<MachineRole>) -> String {
     roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(",")
 }
@@ -68,7 +67,6 @@ pub enum ProgramToken {
 impl ProgramToken {
     pub const ALL: [Self; 4] = [Self::Admin, Self::Backups, Self::Drone, Self::Proxy];
 
-    /// Returns the last part of the token's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Admin => "admin",

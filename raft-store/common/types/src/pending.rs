@@ -10,7 +10,6 @@ pub struct PendingRequests<T> {
 }
 
 impl<T> PendingRequests<T> {
-    /// Stores `request`, and returns the id to send with it.
     pub fn insert(&mut self, request: T) -> u64 {
         let id = self.allocate_id();
         self.by_id.insert(id, request);

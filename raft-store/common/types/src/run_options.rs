@@ -85,7 +85,8 @@ pub struct RunOptions {
     pub code: Option<Box<Code>>,
 }
 
-/// Where a backend came from. With its key, this decides who may read its output after its record is deleted.
+/// The cluster and template that started a backend. The drone archives them with the backend's output. Once
+/// the backend's record is deleted, they and the backend's key decide who may read that output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Provenance {
     /// The id of the cluster that started the backend.
@@ -163,7 +164,6 @@ impl LiveCheck {
         Duration::from_secs(self.every_seconds.unwrap_or(LIVE_EVERY_SECONDS_DEFAULT).into())
     }
 
-    /// Returns the number of consecutive failed probes that terminates the backend.
     pub fn failures_max(&self) -> u32 {
         self.failures.unwrap_or(LIVE_FAILURES_DEFAULT)
     }
@@ -241,8 +241,8 @@ impl RunOptions {
         i64::from(self.grace_seconds.unwrap_or(GRACE_SECONDS_DEFAULT)) * 1000
     }
 
-    /// Returns the longest wait for open requests before SIGTERM. The default is 0 without a template, since
-    /// proxies hold back new requests only for a template's backends.
+    /// Returns the longest wait for open requests before SIGTERM. The default is 0 for a backend without a
+    /// template, since only for a template do proxies queue new requests for the key's next backend.
     pub fn drain_ms(&self) -> i64 {
         let default = if self.started_by.is_some() { DRAIN_SECONDS_DEFAULT } else { 0 };
         i64::from(self.drain_seconds.unwrap_or(default)) * 1000
