@@ -268,7 +268,7 @@ impl ContainerGuard {
             }
             Phase::Running(init) => {
                 if init.has_ended() {
-                    // Cap the wait for the exit code at the hard deadline, when the drone stops waiting.
+                    // Limit the wait for the exit code by the hard deadline: the drone waits no longer.
                     let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
                     let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
@@ -317,8 +317,8 @@ impl ContainerGuard {
                 if let Err(e) = container_processes::term_all_but(init, &self.target.id) {
                     log_line(&format!("cannot scan for the processes to terminate: {e}"));
                 }
-                // Send `docker-init` only signal 0, a permission check. It would forward SIGTERM to a child
-                // that already got one, and a second SIGTERM makes many programs skip their clean-up.
+                // Don't send SIGTERM to `docker-init`, whose child would then get it twice, which makes many
+                // programs skip their clean-up. Send signal 0, which only tests the permission to signal.
                 let passes_on = processes::has_name(init.pid, c"docker-init").unwrap_or(false);
                 if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
                     log_line(&format!("cannot signal init, so the engine sends SIGTERM: {e}"));
@@ -486,7 +486,8 @@ impl ContainerGuard {
         }
     }
 
-    /// Discards the container if its init stays invisible for too long, since it cannot be guarded.
+    /// Gives up the start if the container's init is still not visible in `/proc` after `UNSEEN_MS_MAX`. The
+    /// guard cannot enforce a deadline on processes that it cannot see.
     fn unseen(&mut self, since: i64, problem: &str) {
         if boot_ms() - since >= UNSEEN_MS_MAX {
             self.discard(
@@ -508,7 +509,7 @@ impl ContainerGuard {
             Phase::Started { looks, .. } if self.killing => Some(looks.at),
             // Wake up to repeat the kill until it takes effect.
             Phase::Running(_) if self.killing => Some(now + CALL_INTERVAL_MS),
-            // Poll until the permit file, with which the container could still start, is deleted.
+            // Poll until the permit is deleted. The container can start while that mounted file exists.
             Phase::Over => Some(now + CALL_INTERVAL_MS),
             Phase::Started { .. } | Phase::Running(_) => None,
             Phase::Discarding(looks) => Some(looks.at),

@@ -15,7 +15,7 @@ pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result
     if maps.contains(" /[aio]") {
         return Ok(true);
     }
-    // An io_uring whose descriptor was registered with it and then closed shows only as a mapping.
+    // Find io_urings by their mappings too, since a ring can stay in use after its descriptor is closed.
     let mapped_rings = maps.lines().filter(|line| line.ends_with(RING));
     let mut unseen_rings: HashSet<&str> =
         mapped_rings.filter_map(|line| line.split_ascii_whitespace().nth(4)).collect();
@@ -53,7 +53,8 @@ fn is_direct_writer(fdinfo: &str) -> bool {
 /// Returns true if an io_uring has no pending requests and no registered files, as is usual with libuv.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
-    // A ring with polls is never idle: a multishot poll's extra completions could mask a pending write.
+    // Equal counts of submissions and completions prove nothing if the ring has poll requests: a multishot
+    // poll completes many times, which could hide a pending write.
     let has_polls = fdinfo.contains("PollList:\n ");
     !has_polls
         && submitted.is_some()

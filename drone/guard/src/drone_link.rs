@@ -33,7 +33,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The size of a read from a drone. It is small, since the forked init process copies the guard's stack.
+/// The size of the stack buffer for reading from a drone. It is small, as the forked init copies the stack.
 const CHUNK_BYTES: usize = 2 * 1024;
 pub const SOCKET: &str = "guard.sock";
 /// The name of the file, in the backend's directory, that records how the backend ended.
@@ -46,7 +46,7 @@ const STDIN: BorrowedFd<'static> = unsafe { BorrowedFd::borrow_raw(libc::STDIN_F
 /// The guard's reports so far, and where they are sent. This is global, since a process guards one backend.
 struct ReportLog {
     reports: Vec<Vec<u8>>,
-    /// The socket of a restarted drone. `None` while reports go to the first drone, on stdout.
+    /// The socket of a drone that has reconnected after a restart, if any. Reports also always go to stdout.
     drone: Option<UnixStream>,
     dir: Option<PathBuf>,
 }
@@ -117,11 +117,10 @@ pub(crate) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// A buffer that splits incoming bytes into lines.
 #[derive(Default)]
 pub(crate) struct Lines {
     bytes: Vec<u8>,
-    /// The length of the prefix that has no line break, so that a long line is searched only once.
+    /// How many leading `bytes` are known to have no line break, so that a long line is searched only once.
     searched: usize,
 }
 
@@ -145,7 +144,6 @@ impl Lines {
     }
 }
 
-/// Receives updates from drones.
 pub(super) struct Input {
     /// Waits for input on stdin, on the listener, and on the socket of a restarted drone.
     epoll: Epoll,
@@ -159,7 +157,7 @@ pub(super) struct Input {
     /// The length of the lease, as given by the drone that started the guard.
     expiry_ms: u64,
     is_ready: bool,
-    /// True if an update still needs a [`Report::Holds`] in response.
+    /// True if the drone still awaits a [`Report::Holds`], which confirms that the deadline is in force.
     owes_answer: bool,
 }
 

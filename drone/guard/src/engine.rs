@@ -14,7 +14,6 @@ pub const NOT_FOUND: u16 = 404;
 /// The limit on interim responses such as `100 Continue`. Each takes a stack frame.
 const INTERIM_ANSWERS_MAX: usize = 8;
 const HEADERS_MAX: usize = 64;
-/// The size limit of the engine's message in an error.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, dup2_stdin, dup2_stdout, fork, setpgid};
 use std::io;
 
-/// Leaves the guard's process group, so that one signal cannot stop both. Also closes the guard's stdin and
-/// stdout, so that the drone sees EOF when the guard dies.
+/// Leaves the guard's process group, so that one signal cannot stop both the guard and this child. Also
+/// closes the inherited stdin and stdout, so that the drone sees EOF when the guard dies.
 pub fn detach() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {

@@ -110,7 +110,8 @@ impl Freezer {
         Ok(())
     }
 
-    /// Stops all processes, after any write in progress. Writes that this cuts short are added to `writes`.
+    /// Stops all processes, letting write calls on files finish first. A stop can cut short a blocked write
+    /// to a pipe, socket or terminal. Such writes are recorded in `writes`, to be completed later.
     pub(crate) fn freeze<'a>(
         &'a self,
         until: Instant,

@@ -1,12 +1,12 @@
 //! Places the cgroups of process backends. All backends share one parent, so that together they have no more
 //! CPU weight than one thread of the drone or of a guard.
 //!
-//! | cgroups | the parent | why |
-//! | --- | --- | --- |
-//! | v1 | below the drone's cgroup, in the hierarchy of each controller | |
-//! | v2 | threaded, in [`CONTROL`] below the drone's | a cgroup with processes can have only threaded controllers below it |
-//! | v2, with limits | beside the drone's | `memory` is not a threaded controller |
-//! | v2, where the backend has no other cgroup of that version | [`FREEZER_PARENT`], below the drone's | a backend with files is frozen for its saves |
+//! - In cgroup v1, the parent is below the drone's cgroup, in the hierarchy of each controller.
+//! - In v2 without limits, it is a threaded cgroup in [`CONTROL`], below the drone's cgroup. The drone's
+//!   cgroup has processes, so only threaded controllers can be used below it.
+//! - In v2 with limits, it is beside the drone's cgroup, since `memory` is not a threaded controller.
+//! - A backend with files needs a v2 cgroup, to be frozen for its saves. If it has no other, it gets one in
+//!   [`FREEZER_PARENT`], below the drone's cgroup.
 //!
 //! The drone never moves into a child cgroup, or a service manager could not restart it while backends run.
 
@@ -16,11 +16,12 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The parent cgroup of all backends. While it uses a controller, systemd cannot disable that in ancestors.
+/// The parent cgroup of all backends. While a cgroup controller such as `cpu` is enabled in it, systemd
+/// cannot disable that controller in its ancestors.
 const SHARED_PARENT: &str = "holdfast-backends";
-/// The cgroup in which systemd runs a delegated unit's `ExecReload=`. It must be threaded, like its siblings,
-/// but a restart removes it if it is empty. Placing the backends' threaded cgroups inside it keeps it alive
-/// and threaded while they run, whichever version of the drone starts next.
+/// The cgroup in which systemd runs a delegated unit's `ExecReload=`. Beside threaded cgroups it must be
+/// threaded too, but restarting the unit removes it if it is empty. So the backends' threaded cgroups go
+/// inside it, which keeps it alive and threaded while they run, whichever drone version starts next.
 const CONTROL: &str = ".control";
 const FREEZER_PARENT: &str = "holdfast-freezer";
 /// How often to try creating a cgroup, since an exiting guard may remove the empty parent meanwhile.
@@ -129,8 +130,8 @@ impl Hierarchy {
     pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
         let is_freezer = self.controller == Controller::Freezer;
         let is_threaded = self.is_v2 && !has_limits && !is_freezer;
-        // A threaded cgroup restricts its siblings (except directly below the root), so create one only in a
-        // cgroup that is delegated to the drone.
+        // Next to a threaded cgroup, only threaded ones can hold processes (except directly below the root).
+        // So create one only in a cgroup that is delegated to the drone.
         if is_threaded && !self.is_delegated() {
             return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
         }
@@ -139,7 +140,8 @@ impl Hierarchy {
         if !(1..CREATE_ATTEMPTS_MAX).any(|_| fs::create_dir_all(&dir).is_ok()) {
             fs::create_dir_all(&dir).map_err(at(&dir))?;
         }
-        // Prefer the file that moves a thread: moving a process takes a global lock and an RCU grace period.
+        // Prefer `cgroup.threads` or `tasks` to `cgroup.procs`: moving a whole process into a cgroup takes a
+        // global lock and waits for an RCU grace period.
         let entrance = if is_freezer && self.own.join("cgroup.type").exists() {
             "cgroup.procs"
         } else if is_freezer {

@@ -1,6 +1,6 @@
 //! Kills processes until two scans in a row find none. The second scan catches forks during the first.
 //!
-//! A scan (`look`) kills every process found, and returns true if any may be left. A failure proves nothing.
+//! Each scan kills what it finds, and returns true if a process may be left. A failed scan counts as true.
 
 use crate::log::log_line;
 use crate::{container_processes, processes};
@@ -75,12 +75,12 @@ pub fn end_child(pid: i32) {
     }
 }
 
-/// The states of a container's permit, the mounted file without which it cannot start.
+/// The three states of deleting a container's permit, the mounted file without which it cannot start.
 const PRESENT: u8 = 0;
 const BEING_REMOVED: u8 = 1;
 const GONE: u8 = 2;
 
-/// What may be left of a container: its processes, and the permit file with which it can still start.
+/// What may be left of a container: its processes, and its permit, a mounted file that it needs to start.
 #[derive(Debug)]
 pub struct Leftovers {
     id: String,
@@ -98,8 +98,8 @@ impl Leftovers {
         Self { seen: AtomicBool::new(seen), ..self }
     }
 
-    /// Kills the container's processes. Returns true if any may be left, or if the scan began while the
-    /// permit file still allowed the container to start.
+    /// Starts deleting the permit, a mounted file that the container needs to start, and kills its processes.
+    /// Returns true if it found a process, or if the permit may still have existed when the scan began.
     pub fn look(&self) -> io::Result<bool> {
         let may_start = !self.remove_permit();
         let found = container_processes::kill_all(&self.id)? > 0;

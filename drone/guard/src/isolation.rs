@@ -98,8 +98,8 @@ impl VisibleDir {
 }
 
 impl Isolation {
-    /// Hides `data_dir` except for `work`, and [`Arm::mount_base`], which must not contain `data_dir`. The
-    /// other directories that `arm` names stay visible.
+    /// Plans the mounts that hide `data_dir` and [`Arm::mount_base`], which must not contain `data_dir`. The
+    /// backend still sees `work` and the other directories that `arm` names.
     pub(super) fn new(data_dir: &Path, work: &Path, arm: &Arm) -> io::Result<Self> {
         let [base, mount, files, socket_dir] =
             [&arm.mount_base, &arm.mount, &arm.files, &arm.socket_dir].map(Option::as_deref);
@@ -164,7 +164,6 @@ pub(super) fn unshare_mounts() -> io::Result<()> {
     mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
 }
 
-/// Mounts a `/proc` for this process's PID namespace.
 pub(super) fn mount_proc() -> io::Result<()> {
     let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     mount(Some(c"proc"), c"/proc", Some(c"proc"), flags, None)

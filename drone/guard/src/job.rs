@@ -24,8 +24,8 @@ const EXIT_NOT_FOUND: i32 = 127;
 /// How long children may outlive a main process that died of SIGTERM. It is systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
-/// The command's children count as gone once no scan has seen them for this long. A single scan can miss a
-/// process that forks.
+/// The command's children count as gone once no scan has seen them for this long. One empty scan is no proof,
+/// since it can miss a process that forks and exits during the scan.
 const WORKER_UNSEEN_MS: i64 = 1_000;
 
 /// A way to make sure that no process of the command outlives its guard.
@@ -107,8 +107,8 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // Starts a PID namespace's init. No fallback follows a failure, since `unshare` cannot be undone.
-            // The command gets the guard's PID number, so that `/tmp/file.$$` differs between commands.
+            // Starts a PID namespace's init. If that fails, no other method is tried: `unshare` is final. The
+            // command's PID inside is the guard's PID outside, so commands differ in `/tmp/file.$$`.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
@@ -183,8 +183,8 @@ impl Job {
     /// Prepares the child for its exec. All signals stay blocked until the last step.
     fn prepare(&self, entrance: Option<&File>, is_in_namespace: bool) -> io::Result<()> {
         entrance.map_or(Ok(()), command_cgroup::enter)?;
-        // Replay the signals that `holdfast run`'s process group got before this fork. A signal that is also
-        // pending in this process is still delivered only once.
+        // Send this child the signals that `holdfast run`'s process group got before the fork, which are
+        // pending in the `witness` process. A signal that is already pending here is delivered only once.
         let missed = self.witness.and_then(|witness| processes::pending_signals(witness).ok());
         for signal in &missed.unwrap_or_else(SigSet::empty) {
             kill(Pid::this(), signal)?;

@@ -27,7 +27,7 @@ pub(crate) struct Launch {
     sandbox: Option<SandboxEntrance>,
     isolation: Option<Isolation>,
     host_name: Option<String>,
-    /// The backend's own directory, if its working directory lies within. Entered before switching users.
+    /// The work, files or code directory that contains the working directory. Entered before switching users.
     own_dir: Option<CString>,
     rest_of_cwd: Option<CString>,
     pub user: Option<Credentials>,

@@ -68,8 +68,8 @@ mod resource_limits;
 mod sandbox;
 #[cfg(target_arch = "x86_64")]
 mod short_writes;
-/// A stub. Interrupted writes can't be completed on AArch64, where a system call's result overwrites its
-/// descriptor argument before a tracer can read it.
+/// A stub of the module that completes writes which a pause has cut short. That is impossible on AArch64,
+/// where a system call's result overwrites its descriptor argument before a tracer can read it.
 #[cfg(not(target_arch = "x86_64"))]
 mod short_writes {
     #[derive(Default)]
@@ -133,7 +133,7 @@ pub enum Streams {
     /// Input is empty, and output goes to [`Arm::log`].
     Logged,
     /// The command inherits the environment of the guard's parent, and the streams named in [`Job`]. The
-    /// guard shares the command's standard error, so it does not log events that it already sends as reports.
+    /// guard's log would mix with the command's standard error, so it omits events that it also reports.
     Passed,
 }
 
@@ -141,8 +141,8 @@ pub enum Streams {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Containment {
-    /// Uses a PID namespace if the guard is root. Otherwise the guard finds and kills its descendants, and if
-    /// the guard dies, the drone kills what is left.
+    /// Contains the command as a drone contains a backend: in a PID namespace if the guard is root. Otherwise
+    /// the guard finds and kills its descendants, and the drone kills any that outlive the guard.
     #[default]
     OfDrone,
     /// Uses a PID namespace. Without one, the command is not started.
@@ -179,8 +179,8 @@ pub struct Arm {
     pub mount_base: Option<PathBuf>,
     /// The backend's directory below `mount_base`.
     pub mount: Option<PathBuf>,
-    /// The directory of the key's files, below `hide`. The backend can see it, and `mount` is then ignored.
-    /// If set, drones can pause the backend for saves.
+    /// The directory of the key's files, below `hide`. It stays visible to the backend, in place of `mount`.
+    /// If it is set, a drone can ask the guard to pause the backend while the files are saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<PathBuf>,
     /// An existing directory at which the backend sees `files` too. Applies only if `hide` is set.
@@ -273,7 +273,6 @@ impl Arm {
     }
 }
 
-/// Encodes `message` as one line of JSON.
 pub fn line(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');

@@ -75,7 +75,7 @@ fn run(streams: Streams) -> io::Result<()> {
     }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
-    // Hold the network namespaces before listening, since a drone that reconnects opens them via the guard.
+    // Open the network namespaces before accepting drones, since a restarted drone gets them from the guard.
     let _port = network::hold(&arm).inspect_err(|e| {
         report(&Report::NotStarted { late: false, problem: format!("its network: {e}") });
         report(&Report::Gone);
@@ -108,8 +108,8 @@ fn run(streams: Streams) -> io::Result<()> {
             report(&Report::Uncontained { problem: problem.clone() });
         }
     }
-    // Choose the deadline timer's signal. SIGKILL ends the guard, and with it a contained backend. It would
-    // orphan an uncontained backend, so then use SIGCONT, which resumes the guard in case it was stopped.
+    // Choose the signal that the guard gets if it misses the deadline. SIGKILL works if the backend dies with
+    // the guard. Otherwise it would orphan the backend, so use SIGCONT to resume a stopped guard.
     let is_mere_tree = matches!(container, Container::Tree { .. }) && method.is_none();
     let signal = if is_mere_tree { Signal::SIGCONT } else { Signal::SIGKILL };
     let alarm = Alarm::new(signal).inspect_err(|e| {
@@ -138,7 +138,7 @@ fn run(streams: Streams) -> io::Result<()> {
 struct Guard {
     arm: Arm,
     job: Option<Job>,
-    /// How the command of `holdfast run` is contained, if it is.
+    /// The method that contains the command of `holdfast run`. `None` for a backend, or if no method worked.
     method: Option<Method>,
     /// Set once the job's main process has exited, until its other processes are killed.
     grace: Option<GracePeriod>,
@@ -176,8 +176,8 @@ impl Guard {
             }
             Err(e) => (Err(NotStarted::from_io(e)), None),
         };
-        // Stop putting children in the backend's PID namespace, so that the guard can start threads. In a
-        // user namespace that is impossible, so the guard then runs without a logging thread.
+        // Stop putting children in the backend's PID namespace, since Linux allows no new thread until then.
+        // A guard in a user namespace cannot switch back, so it runs without a logging thread.
         if self.method != Some(Method::UserNamespace) {
             leave_namespace(&self.container);
         }
@@ -347,8 +347,8 @@ impl Guard {
         self.killing = true;
         kill_all(&self.container, self.backend);
         self.grace = None;
-        // Cancel the alarm that would kill this guard, so that it can report the outcome. Under ptrace, keep
-        // the alarm: there is no watchdog, and one pass over a growing tree may miss a process.
+        // Cancel the timer that kills this guard after the deadline, so that it can report the outcome. If it
+        // traces the command, keep the timer: no watchdog exists, and `kill_all` may miss a new process.
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
@@ -445,7 +445,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // Move the alarm only before the hard deadline: a past time would kill the guard before it reports.
+        // Don't rearm the guard's kill timer past the hard deadline: it could fire before the guard reports.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

@@ -25,7 +25,6 @@ pub const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 pub const KEPT_BYTES: u64 = 64 * 1024;
 /// The prefix of the warning that starts the output if the backend's command looks wrong.
 pub const WARNING_PREFIX: &str = "holdfast: warning: ";
-/// The limit on buffered output that waits for the disk.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// How long a full buffer may block the backend.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -96,8 +95,8 @@ impl Output {
         Ok((Self { pipe, ended: false, shared: Arc::default() }, writer))
     }
 
-    /// Starts the thread that writes to `log`. Call this after all forks, and after the guard has stopped
-    /// putting its children in a new PID namespace, since no thread can be created until then.
+    /// Starts the thread that writes to `log`. Call this after all forks and after `leave_namespace`: Linux
+    /// refuses to create a thread while a process's new children would go into another PID namespace.
     pub(super) fn write_to(&self, log: &Path) {
         let shared = Arc::clone(&self.shared);
         let log = Log::new(log.to_owned());
@@ -190,7 +189,6 @@ struct Log {
     lost: u64,
 }
 
-/// Returns the path of the rotated log file.
 pub fn older(log: &Path) -> PathBuf {
     log.with_extension("log.1")
 }
@@ -274,8 +272,8 @@ impl Log {
     }
 }
 
-/// Truncates a running backend's output: only the last lines of `file` are kept, in `older`, which may be the
-/// same file. The guard appends to the current file, so it continues at the new end.
+/// Empties `file`, a running backend's log, and writes its last lines to `older`, the rotated log. The two
+/// may be the same path. The guard opens the current log for appending, so it continues at the new end.
 pub fn shorten(file: &Path, older: &Path) -> io::Result<()> {
     let mut full = open(OpenOptions::new().read(true).write(true), file)?;
     let surplus = full.metadata()?.len().saturating_sub(KEPT_BYTES);

@@ -28,7 +28,7 @@ pub const INIT_NAME: &CStr = c"holdfast-init";
 const TERM_ALL: Signal = Signal::SIGPWR;
 /// Tells init that the main process has ended, so that init exits once no other process is left.
 const END_IF_ALONE: Signal = Signal::SIGUSR1;
-/// The range of a backend's random first PID, which is below the smallest usual `pid_max`.
+/// The range of the random PID at which a backend's PID namespace starts. It is below any usual `pid_max`.
 const FIRST_PIDS: Range<i32> = 1_000..30_000;
 /// The file with the last PID allocated in the writer's PID namespace.
 pub const LAST_PID_FILE: &str = "/proc/sys/kernel/ns_last_pid";
@@ -63,7 +63,8 @@ impl Container {
 /// Creates a PID namespace for later children, whose init dies with this process and at the deadline. Falls
 /// back to a plain process tree. This process must have a single thread. It keeps the host's mounts.
 ///
-/// With `has_data`, PIDs start at a random number, so that a stale PID file names no live process.
+/// `has_data` means that the backend's files outlive it. Its PIDs then start at a random number, so that a
+/// PID file from an earlier run names no live process.
 pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
     // Adopt orphans in case there is no namespace. Inside a namespace, its init adopts them.
     if let Err(e) = prctl::set_child_subreaper(true) {
@@ -75,12 +76,13 @@ pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
     let random = RandomState::new().hash_one(()) % u64::from(FIRST_PIDS.end.abs_diff(FIRST_PIDS.start));
     match start_init(deadline, InitFor::Backend, has_data.then_some(FIRST_PIDS.start + random as i32)) {
         Ok(init) => Container::Namespace(init),
-        // The kernel cannot fork into a namespace without an init, so starting the backend will fail.
+        // `unshare` has succeeded, and the kernel cannot fork into a namespace without an init. So despite
+        // this fallback, starting the backend will fail.
         Err(e) => tree(format!("no init for the PID namespace: {e}"), deadline),
     }
 }
 
-/// Creates a PID namespace without root, in a user namespace that keeps this process's user and group.
+/// Creates a PID namespace without being root, by first entering a user namespace with the same UID and GID.
 pub(crate) fn unshare_as_user() -> io::Result<()> {
     // Rehearse in a child: `unshare` cannot be undone, and some systems allow nothing in a user namespace.
     rehearse(enter_user_namespace)?;
@@ -215,8 +217,8 @@ pub(crate) fn start_init(
                 // Obey only the guard. As a sender outside the namespace, it has the PID 0.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    // Init forwards SIGTERM to a backend, but not to the command of `holdfast run`, which
-                    // already gets any SIGTERM that is sent to all processes.
+                    // If init gets SIGTERM, it forwards that to a backend's processes. It does not for the
+                    // command of `holdfast run`, which gets its own when all processes are sent SIGTERM.
                     let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
@@ -246,7 +248,7 @@ pub(crate) fn start_init(
 
 /// Sends SIGTERM once to every process of the backend.
 pub fn term_all(container: &Container, backend: Option<Pid>) {
-    // Signals the main process's group. If it leads no group, as usual in `holdfast run`, signals only it.
+    // Sends SIGTERM to the group that the main process leads, or else (as in `holdfast run`) to it alone.
     let term_main =
         || backend.map(|main| killpg(main, Signal::SIGTERM).or_else(|_| kill(main, Signal::SIGTERM)));
     match container {

@@ -135,8 +135,8 @@ impl Supervisor {
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
             log_line(&format!("cannot end a command whose caller is gone: {e}"));
         }
-        // Keep draining output pipes, since background jobs may write to them. A terminal is closed at once,
-        // which ends nested shells but not jobs under `nohup`.
+        // Keep draining output pipes, since background jobs may write to them. If the command has a terminal,
+        // close that at once instead. The hang-up ends nested shells, but not jobs under `nohup`.
         if !is_terminal {
             discard_to_end(outputs);
             if let Some(input) = input {
