@@ -30,7 +30,6 @@ use reqwest::Url;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;
 
-/// Maximum rows read for one filtered page.
 const ROWS_READ_MAX: usize = 10 * LIST_LIMIT_MAX;
 
 pub fn routes() -> Vec<Route> {
@@ -79,7 +78,6 @@ fn normalised(given: &str) -> Result<String, Failure> {
     Err(Failure::invalid("host", problem))
 }
 
-/// Rejects a host name that equals or lies under the name of one of `clusters`.
 fn check_unreserved<'a>(host: &str, clusters: impl IntoIterator<Item = &'a String>) -> Result<(), Failure> {
     for cluster in clusters {
         if belongs_to_cluster(host, &host_name(cluster)) {

@@ -130,7 +130,8 @@ async fn finish_deletion(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let point = app.read_back().await?;
     let is_held = holder(&point, key)?.is_some_and(|holder| !is_files_lock(&holder));
     let has_files = point.view.files(key)?.is_some_and(|files| !files.is_deleted());
-    // Delete files only while the key is suspended, or they may belong to a new key of the same name.
+    // Delete the files only if the key is still suspended by the deletion's first step. Otherwise it may have
+    // been used again since, and the files may be new.
     let is_suspended = point.view.key_rules(key.as_name())?.is_suspended;
     if is_held || (has_files && !is_suspended) {
         let message = "the key's backend has not ended yet, or the key was started or resumed meanwhile; \

@@ -12,7 +12,6 @@ use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
 use utoipa::ToSchema;
 
-/// Maximum unknown fields named in one error.
 const NAMED_MAX: usize = 16;
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Key URLs outlive a key's backends. They are sealed like [connection tokens](super::connection_token).
+//! Tokens of key URLs, which outlive backends. Encrypted like [connection tokens](super::connection_token).
 
 use super::connection_token::{KEY_URL, NotIssued, seal, unseal};
 use holdfast_api::KeyConfig;
@@ -61,7 +61,6 @@ pub fn origin(host: &str) -> String {
     format!("{}://{host}", if is_plain { "http" } else { "https" })
 }
 
-/// Returns the key's host name, `LABEL.DOMAIN`.
 pub fn host(key: &KeyConfig, domain: &str) -> String {
     format!("{}.{domain}", label(key)).to_ascii_lowercase()
 }

@@ -31,7 +31,6 @@ impl EarlyBytes {
         }
     }
 
-    /// Returns true if any byte was read since the last call.
     pub fn take_has_read(&self) -> bool {
         std::mem::take(&mut self.0.lock().has_read)
     }

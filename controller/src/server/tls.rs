@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// The ALPN protocols of the API.
 const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
 /// The flags for TLS.
@@ -120,8 +119,8 @@ pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<St
     if !socket.peek().await?.is_ascii_uppercase() {
         return tls.accept(socket).await;
     }
-    // `NoLeader` makes clients try the next controller, as needed during a TLS rollout. The header makes
-    // drones, proxies and the Rust client retry this one with TLS.
+    // Respond with `NoLeader`, so that clients try the next controller while TLS is being rolled out. Drones,
+    // proxies and the Rust client also read `TLS_ONLY_HEADER`, and retry this controller with TLS.
     let message = "this controller accepts only TLS: use https:// in its URL".to_owned();
     let body =
         serde_json::to_string(&ApiError { id: ids::error_id(), kind: ApiErrorKind::NoLeader, message })?;

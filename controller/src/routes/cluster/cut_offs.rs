@@ -1,4 +1,4 @@
-//! Finds the applications that the access rules of a higher format level may stop, before the level is raised.
+//! Before the format level is raised, finds the applications that its stricter access rules may break.
 
 use crate::error::Failure;
 use crate::routes::keys::starting_templates;
@@ -80,7 +80,8 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
     Ok(steps)
 }
 
-/// Returns true if the key is also started by something other than the template that owns its files.
+/// Returns true if a recent backend, a keep-running rule, an alarm or a host name starts the key other than
+/// from the template that owns its files.
 fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) -> Result<bool, StateError> {
     let owner = files.checkpoints.template;
     let mut templates = Vec::new();

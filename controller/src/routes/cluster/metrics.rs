@@ -245,7 +245,6 @@ struct StateCounts {
     keys: u64,
     templates: TemplateCounts,
     alarms: AlarmCounts,
-    /// Number of backends that have not terminated.
     backends: u64,
     drones: BTreeMap<&'static str, i64>,
     /// The longest-silent drones, as (seconds of silence, cluster, name).

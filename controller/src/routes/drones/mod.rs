@@ -31,7 +31,6 @@ use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 
 const SCAN_DRONES: usize = 1000;
-/// Maximum drones scanned for one page that is filtered by cluster.
 const PAGE_READS_MAX: usize = 10_000;
 
 /// Returns true if the drone could get backends if it were not draining.
@@ -316,7 +315,7 @@ async fn declare_lost(
         }
     };
     silence::confirm(app, &cluster, &drone, &incarnation, write.idempotency.as_ref()).await?;
-    // Only the first proposal has the idempotency key: a retried request replays it and runs the rest anew.
+    // Only the first proposal has the idempotency key. A retry replays that one, and makes later ones anew.
     let mut idempotency = write.idempotency;
     let mut any_updated = false;
     let mut any_replayed = false;
@@ -337,8 +336,8 @@ async fn declare_lost(
     }
 }
 
-/// Returns true if the drone process `incarnation` is recorded as lost. For a retried request, false means
-/// that a new drone has since taken the name, which is possible only after all the old keys were freed.
+/// Returns true if the drone process `incarnation` is recorded as lost. If a retried request to declare it
+/// lost gets false, a new drone has its name, which is possible only once all of its keys were freed.
 async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Result<bool, Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     Ok(point.view.lost_drone(cluster, drone)?.is_some_and(|lost| lost.names(incarnation)))

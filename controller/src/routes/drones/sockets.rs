@@ -69,8 +69,8 @@ impl Upgrade {
             return Err(Failure::stopping());
         }
         let slot = slots.take()?;
-        // The library's size limits are fixed once the socket is open. Until the handshake is done, the
-        // listener therefore enforces a tighter limit: one handshake plus one read buffer.
+        // The WebSocket library's size limits are fixed once the socket is open. So the listener enforces a
+        // tighter limit until the client's first (handshake) message arrives: its size plus one read buffer.
         let early_bytes = self.early_bytes;
         early_bytes.limit(Some(handshake::BYTES_MAX + READ_BUFFER_BYTES));
         let size = BODY_BYTES_MAX + OVERSIZE_ROOM_BYTES;

@@ -84,7 +84,7 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
     save_completely(app, &key).await?;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     if record_of(app, &key).await?.format < SaveFormat::V2 {
-        // A checkpoint raises the key to save format 2, so check that a drone can read it.
+        // A checkpoint upgrades the key's files to save format 2, so check that a drone can read that.
         StoreDrones::of(app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
     }
     let epoch = owned_epoch(&store)?;
@@ -156,7 +156,8 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let record = record_of(&app, &from).await?;
     // Recheck access to the source key: another template may have started it while its files were saved.
     check_template(&app.store.local().view, &caller, &from, record.checkpoints.template.as_deref())?;
-    // Ask the store for the last save if the key's record predates a take-over, and so may be outdated.
+    // Ask the store for the last save if the key's record is from before the store's current ownership epoch,
+    // as after a restore. The record may then be outdated.
     let last = match chosen {
         None if !record.is_current(epoch) => {
             drones.run(&app, &FilesJob::History { key: from.clone() }).await?.first().copied()

@@ -91,7 +91,7 @@ async fn move_files(
     if request.keys.len() > MOVED_KEYS_MAX {
         return Err(Failure::invalid("keys", format!("must have at most {MOVED_KEYS_MAX} keys")));
     }
-    // Moving a template's code requires `code=true`, which confirms that older versions were copied too.
+    // To move a template's code, the caller must confirm with `code=true` that it also copied older versions.
     if !query.flag("code")? && request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {
         let why = "include a template's code, so copy its pinned saves too, and pass code=true";
         return Err(Failure::invalid("keys", why));

@@ -186,18 +186,18 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
     let drone =
         point.view.home_drone(&home)?.filter(|(_, drone)| drone.scheduling().condition.files.is_some());
     let (_, drone) = drone.ok_or_else(|| not_saved("it is gone, or has no --files-store"))?;
-    // Give the job a longer timeout than this request, to tell a slow save from a failed one.
+    // Give the job a longer timeout than the wait below, so that a slow save is not reported as a failed one.
     let job = RelayedJob::new(&drone, job, 2 * JOBS_DEADLINE);
     match timeout(JOBS_DEADLINE, job.run(&app.store, &app.sessions)).await {
         Ok(None) => Err(not_saved("it is not connected")),
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
         Ok(Some(Ok(_))) => {
             let after = info(&app.read_back().await?, key)?;
-            // A stopped key's save is complete only in state `Saved`: a new start may have cancelled it.
+            // For a stopped key, only the state `Saved` proves success: a new start can cancel the save.
             let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
             Ok((after, is_complete))
         }
-        // On a timeout, return an error for a running key, since `Running` would hide the unfinished save.
+        // On a timeout, fail if the key runs: its state, `Running`, would not show the unfinished save.
         Err(_) => match info(&app.read_back().await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
@@ -255,7 +255,8 @@ async fn replace_by_drone(
 }
 
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
-    // Finish any final save first. Otherwise it would upload all files after the deletion, and be refused.
+    // Let a stopped backend's final save finish first. After the deletion, that save would upload all of the
+    // files, only to be refused.
     let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;
@@ -331,7 +332,7 @@ async fn take_over(
     write: Write,
 ) -> Result<Json<FilesStoreInfo>, Failure> {
     let TakeOver { store: named } = write.optional_json()?;
-    // If the built-in store has no record yet, as in a new cluster, take it over first, without a drone.
+    // If the built-in store has no record, as in a new cluster, first become its owner. That needs no drone.
     let is_unknown = app.read(Consistency::Linearizable).await?.view.files_store(CLUSTER_STORE)?.is_none();
     if is_unknown && named.as_deref() == Some(CLUSTER_STORE) {
         take_over_built_in(&app, &query).await?;

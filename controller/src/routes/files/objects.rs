@@ -40,7 +40,7 @@ static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(1
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Downloads are written in pieces of this size, each of which resets the connection's idle timer.
 const PIECE_BYTES: usize = 256 << 10;
-/// Maximum size of an ownership claim or a probe object.
+/// Maximum size of an object that belongs to no key, such as a record of the store's owner or a test object.
 const NOTE_BYTES_MAX: usize = 4_096;
 
 const UNAVAILABLE: &str = "`FilesUnavailable`: too few copies can be used; the message names them. `Overloaded`: a copy is still fetching. `NoLeader`.";
@@ -266,8 +266,9 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
     Err(Failure::forbidden("only an administrator can change a template's code"))
 }
 
-/// Authorises a write to the built-in store. A drone may make the first claim (epoch 1), write once the
-/// cluster owns the store, and upload saves after a restore. Admins may also write for a take-over or move.
+/// Authorises a write to the built-in store. A drone may record this cluster as the store's first owner
+/// (epoch 1), write once the cluster owns the store, and upload saves after a restore. Admins may also write
+/// in order to make this cluster the owner in a later epoch, or to move files into the store.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.is_admin();
     if let Folder::Key { namespace, name: template } = folder

@@ -150,7 +150,8 @@ fn unexpected_reply() -> Failure {
     Failure::internal("the drone's response does not fit the request")
 }
 
-/// Waits until the backend is recorded as ready, since an earlier file write could be rolled back.
+/// Waits until the backend is recorded as ready. If it never becomes ready, its files may be rolled back,
+/// which would undo a command's writes.
 async fn wait_until_ready(app: &App, id: &str) -> Result<BackendRecord, Failure> {
     let mut subscription = app.wakeups.subscribe(Topic::Backend(id.to_owned()));
     let deadline = Instant::now() + READY_TIMEOUT;

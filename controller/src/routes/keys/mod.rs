@@ -235,7 +235,6 @@ pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failur
     Ok(key)
 }
 
-/// Validates a key's name and namespace, and returns the key without a tag.
 pub fn key_of(key: KeyName) -> Result<KeyConfig, Failure> {
     check_key(key)?;
     Ok(key.with_tag(""))

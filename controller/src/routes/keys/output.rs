@@ -26,8 +26,8 @@ use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-// A deleted key's archived output is hidden by its revocation record. That record must therefore outlast the
-// archive, even if clocks are wrong.
+// Deleting a key stores a revocation record, which also hides the key's archived output from before the
+// deletion. So the record must outlast the archive, even if clocks are wrong.
 const _: () = assert!(KEY_REVOCATION_KEEP_MS > 4 * OUTPUT_KEEP_MS);
 
 pub fn routes() -> Vec<Route> {

@@ -69,11 +69,11 @@ pub struct Attempt {
     app: App,
     pub(super) key: KeyConfig,
     pub(super) proposal: Proposal,
-    /// Whether the claim id is random, because the request named neither a claim id nor an `Idempotency-Key`.
+    /// Whether this controller made up the request's id: the caller sent no id and no `Idempotency-Key`.
     pub(super) has_random_claim: bool,
     /// Receives the proposal if the leader proposes this lock request along with the holder's release.
     offered: Option<oneshot::Receiver<ProposedClaim>>,
-    /// The pending proposal for the lock. It outlives the request, so that freeing the lock can wait for it.
+    /// The pending lock proposal. It outlives a cancelled request, so that any lock it wins can be freed.
     in_flight: Option<InFlightClaim>,
     may_hold: bool,
     /// The request's slots in the per-client limits, held until any undelivered lock is freed.
@@ -144,7 +144,7 @@ impl Attempt {
         self.in_flight = Some(self.claim(proposed));
     }
 
-    /// Cancels [`Self::offer`]. Returns false if the lock request is already in flight or may hold the key.
+    /// Takes back the request from [`Self::offer`]. Returns false if it is in flight or may hold the key.
     pub(super) fn retract(&mut self) -> bool {
         if let Some(mut offered) = self.offered.take() {
             offered.close();
@@ -166,9 +166,9 @@ impl Attempt {
             &mut self.proposal.command
         {
             *attempt = rand::random();
-            // Also replace the claim id if this controller generated it. With the same id, the new attempt
-            // could renew the old attempt's lock. Only a withdrawal by claim id could then free that lock,
-            // and the caller does not know the id.
+            // Also replace the id of the whole lock request (`claim`) if this controller generated it. With
+            // the same id, the new attempt could renew the old attempt's lock. That lock could then be freed
+            // only by naming the id, which the caller does not know.
             if self.has_random_claim {
                 *claim = rand::random();
             }

@@ -1,4 +1,5 @@
-//! A key has one queue, at the leader. Followers forward their waits to it over the peer connections, which need no credentials.
+//! Forwards requests that wait for a lock to the leader, which has the key's only queue. Followers use the
+//! peer connections for this, which need no credentials. A `claim` is a request to acquire the lock.
 //!
 //! ```text
 //!   follower                      leader
@@ -8,8 +9,8 @@
 //!      │ ◀──────────────── Confirmed  │
 //! ```
 //!
-//! The follower responds with the token only after `Confirmed`. So the leader can withdraw a claim that is not confirmed
-//! in time, and a frozen or dead follower holds up the queue for [`CONFIRM_WITHIN`] instead of a ttl.
+//! The follower responds with the token only after `Confirmed`. So the leader can free a lock that is not
+//! confirmed in time, and a frozen or dead follower stalls the queue for [`CONFIRM_WITHIN`], not a whole ttl.
 
 use super::attempt::{Attempt, ClaimAnswer};
 use super::queue::{LockWait, wait_here};
@@ -78,7 +79,7 @@ impl OneVersion for WaitReply {}
 
 type Responder = oneshot::Sender<WaitReply>;
 
-/// Waits in the queue of whichever controller leads, and returns the answer to a claim.
+/// Waits in the queue of whichever controller leads, and returns the answer to the lock request.
 pub async fn wait_at_leader(
     app: &App,
     attempt: &mut Attempt,
@@ -181,7 +182,8 @@ pub fn serve_forwarded_waits(app: &App) -> impl Fn(&[u8]) -> Option<BoxFuture<'s
 }
 
 async fn serve_messages(app: App, mut messages: mpsc::UnboundedReceiver<(WaitMessage, Responder)>) {
-    // The sender of each wait, and the channel for its confirmation. Closing that channel ends the wait.
+    // By attempt id: the follower that forwarded the wait, and the channel that passes on its `Confirm`
+    // message. Dropping that channel ends the wait.
     let mut waits = HashMap::<u64, ((u64, u64), oneshot::Sender<Responder>)>::new();
     let mut tasks = JoinSet::new();
     loop {
@@ -206,7 +208,8 @@ async fn serve_messages(app: App, mut messages: mpsc::UnboundedReceiver<(WaitMes
             Some(ended) = tasks.join_next() => if let Ok((number, silent)) = ended {
                 waits.remove(&number);
                 if let Some(silent) = silent {
-                    // A silent follower's waits would stall the queue, so drop them. It can resend them.
+                    // This follower did not confirm a lock in time. Drop its other waits, since each would
+                    // stall its queue in the same way. The follower can send them again.
                     waits.retain(|_, (sender, _)| *sender != silent);
                 }
             },

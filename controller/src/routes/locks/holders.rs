@@ -65,7 +65,7 @@ async fn holders(
     Ok(Json(LockHolders { ended: ended.await?, waiters }))
 }
 
-/// Sums the key's waiters over all responding members, since a follower without a leader has its own queue.
+/// Sums the key's waiters over all responding members, since a follower that cannot forward waits keeps them.
 async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();

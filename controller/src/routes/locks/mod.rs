@@ -99,7 +99,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// The headers of an acquisition: its claim id, and whether the lock is managed.
+/// The headers of an acquisition: an id shared by all its retries, and whether the holder releases the lock
+/// by itself when its work ends.
 struct ClaimHeaders {
     claim: Option<String>,
     is_managed: bool,
@@ -206,7 +207,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 
 /// Returns true if a request should try to acquire the lock once before it queues behind other waiters.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // On a follower, always try a request that cannot queue: the local state may lack the key's release.
+    // A follower always proposes a request that may not wait, since its state may not show a release yet.
     let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
     is_unsure || (app.turns.count(key.as_name()) == 0 && !looks_held(app, key))
 }
@@ -232,7 +233,8 @@ async fn take_lock(
             return Err(Failure::would_wait());
         };
         let result = match answer.outcome.reply()? {
-            // A grant replayed to a retried request may soon expire or be withdrawn, so renew the lock.
+            // This is the recorded response to an earlier attempt, whose lock may be about to expire or be
+            // withdrawn. So renew the lock before returning it.
             Ok(Grant { token, .. }) if answer.replayed => {
                 let KeyConfig { namespace, name, .. } = attempt.key.clone();
                 let held = LockToken { namespace, name, token };

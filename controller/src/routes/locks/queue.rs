@@ -17,7 +17,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often a waiter checks if a retry of its request got the key. A notification would wake all waiters.
+/// How often a waiter checks whether a retry of its own request has got the key. It polls, because a
+/// notification of each acquisition would wake all of the key's waiters.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
@@ -46,7 +47,7 @@ impl LockWait {
     }
 }
 
-/// Waits in the local queue and returns the claim's answer, or `None` if `until` resolves first.
+/// Waits in this controller's queue. Returns the lock request's answer, or `None` if `until` resolves first.
 pub async fn wait_here(
     app: &App,
     attempt: &mut Attempt,

@@ -26,7 +26,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// How long a probe may take. Clients give up an attempt after six seconds.
+/// Timeout for testing a joining machine's port. Clients give up a request after six seconds.
 const PROBE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Limits concurrent port probes, so that a join token cannot exhaust the controller's sockets.

@@ -23,7 +23,6 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::machines::{MachineReads, MachineRecord};
 use holdfast_tls::authority::PublicKey;
 
-/// Maximum problems, and maximum missing domains, kept from a machine's report.
 const REPORTED_MAX: usize = 8;
 
 pub fn routes() -> Vec<Route> {
@@ -150,7 +149,7 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
     if write.optional_json::<DrainRequest>()?.undo {
         return Err(Failure::forbidden("only an administrator can undo a drain"));
     }
-    // Ignore the Idempotency-Key, so that a machine cannot use up a key that an administrator needs.
+    // Ignore the `Idempotency-Key`, so that a machine cannot use up a value that an administrator will send.
     let write = Write { idempotency: None, ..write };
     drones::drain(State(app), PathArgs((machine.cluster, drone)), write).await
 }

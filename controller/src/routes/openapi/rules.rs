@@ -57,12 +57,10 @@ fn merge(schema: &mut Value, added: &Value) {
     }
 }
 
-/// Returns a schema that requires `field` to have the type `kind`.
 fn given(field: &str, kind: &str) -> Value {
     json!({"required": [field], "properties": {field: {"type": kind}}})
 }
 
-/// Returns a schema that requires `field` to have none of `values`.
 fn other_than(field: &str, values: &Value) -> Value {
     json!({"required": [field], "properties": {field: {"not": {"enum": values}}}})
 }

@@ -125,7 +125,8 @@ async fn begin(
     view.files_store(store)?.ok_or_else(|| unavailable(&unclaimed_message(store)))?;
     let epoch = view.owned_files_store(store)?.ok_or_else(|| unavailable(&not_owned(store)))?.epoch;
     let (record, token) = code::propose(&app, &name, (store, epoch), CodeAction::Begin).await?;
-    // Reuse the last upload's blocks only if it is pinned and of the current epoch, or they may be gone.
+    // Let the client reuse the last upload's blocks only if that upload is kept as a checkpoint and the
+    // store's ownership epoch is unchanged. Otherwise the blocks may have been deleted.
     let is_pinned = record.head_id().is_some_and(|head| record.checkpoints.ids().contains(&head));
     Ok(Json(CodeUpload {
         id: SaveId::next(Generation { epoch, token }, None, WallTime::now().wall_ms()),

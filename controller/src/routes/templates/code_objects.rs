@@ -142,7 +142,8 @@ async fn put(
     let key = code_key(&name);
     let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
     let record = view.files(&key)?.unwrap_or_default();
-    // Refuse a superseded upload here, since a bucket would let it overwrite a committed save's object.
+    // Refuse an object unless its upload is the one in progress. An S3 bucket would not refuse it, and would
+    // let it overwrite an object of a committed save.
     if view.code_writer(&record, now_ms)? != Some(object.save.generation) {
         return Err(fenced());
     }

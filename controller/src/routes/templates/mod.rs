@@ -208,7 +208,6 @@ fn check_files_remain<R: ReadState>(view: &View<R>, name: &str, template: &Templ
     Ok(())
 }
 
-/// A valid template that is not stored yet.
 pub struct Draft {
     pub template: Template,
     /// The template's JSON as it would be stored.

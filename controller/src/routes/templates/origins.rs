@@ -44,7 +44,6 @@ fn split(authority: &str) -> (String, Option<u16>) {
     (host_name(authority), port.filter(|port| ![80, 443].contains(port)))
 }
 
-/// Returns the allowed origins at or under `domain`, each with its host and port.
 fn within<'a>(
     template: &'a Template,
     domain: &'a str,

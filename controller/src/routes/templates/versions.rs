@@ -1,4 +1,4 @@
-//! A template's versions: its history, trials and rollbacks.
+//! Routes for a template's versions: its history, canary tests of new versions ("trials"), and rollbacks.
 
 use super::drones::{lacks_support, never_fits};
 use crate::app::{App, Consistency};
@@ -105,7 +105,7 @@ async fn history(
     check_name("name", &name)?;
     caller.check_template(Some(&name))?;
     let view = app.read(query.consistency()?).await?.view;
-    // Read the trial before the versions, so that a trial that ends between the reads shows in the versions.
+    // Read the canary test (`trial`) first. If it ends between the reads, the versions show its result.
     let trial = view.trial(&name)?;
     let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
     let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
@@ -178,7 +178,7 @@ async fn start_trial(
 async fn withdraw_trial(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
     write.no_body()?;
-    // Propose even if no version is on trial, so that a retry gets the recorded response.
+    // Propose even if no canary version exists, so that a retry gets the first attempt's recorded response.
     let version =
         app.read(Consistency::Linearizable).await?.view.trial(&name)?.map_or(0, |trial| trial.version);
     update(&app, Command::EndTrial { name, version, releases: false }, write).await
@@ -227,11 +227,12 @@ async fn roll_back(
     let view = app.read(Consistency::Linearizable).await?.view;
     let current = view.template(&name)?.map_or(0, |record| record.version);
     let to = to.or(previous(&view.template_versions(&name)?, current));
-    // Check that keys with files can run the target version, unless `spare_keys` leaves them on their own.
+    // Check that keys with files can run the target version. Skip this with `spare_keys`, which lets keys
+    // with files stay on the newer version on which they have served.
     if !spare_keys && let Some(target) = view.template_version(&name, to.unwrap_or(0))? {
         check_files_remain(&view, &name, &target.template)?;
     }
-    // Propose even without a version to roll back to, so that a retry gets the recorded response.
+    // Propose even if there is no target version, so that a retry gets the first attempt's recorded response.
     let from = from.unwrap_or(current);
     let cause = cause.as_deref().map(message);
     let command = if spare_keys {
@@ -247,7 +248,7 @@ async fn roll_back(
         }
         Err(refusal) => return Err(refusal.into()),
     };
-    // Respond with the version that the rollback stored, not `to`, which may differ on a retried request.
+    // Respond with the version in the command's result, since a retry may compute a different `to`.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
     let (_, TemplateVersion { template, .. }) =
         versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;
