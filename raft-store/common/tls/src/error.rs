@@ -57,7 +57,6 @@ pub fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     None
 }
 
-/// Returns the last of the sources of `error`, or `error` itself if it has none.
 pub fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
     error.source().map_or(error, root_cause)
 }
@@ -117,7 +116,6 @@ fn certificate(error: &CertificateError) -> String {
     }
 }
 
-/// Extracts a certificate's names from a name mismatch `error`.
 pub(crate) fn issued_for(error: &CertificateError) -> Vec<String> {
     let CertificateError::NotValidForNameContext { presented, .. } = error else { return Vec::new() };
     // rustls formats the names as `DnsName("a")` and `IpAddress(10.0.0.1)`.

@@ -108,7 +108,6 @@ fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     }
 }
 
-/// Reads the first private key in a file.
 pub(crate) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     parse_key(&read_pem(path)?).map_err(|problem| TlsError::file(path, problem))
 }

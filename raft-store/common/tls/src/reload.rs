@@ -12,10 +12,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long before a certificate's expiry the daily warnings begin.
 const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// When [`Reload::reload`] reads the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reread {
     /// Reread the files only if they have changed, or if the last attempt failed.
@@ -23,7 +21,6 @@ pub enum Reread {
     Always,
 }
 
-/// Certificates that can be reloaded from their files.
 pub trait Reload: Send + Sync {
     /// Rereads the files. If they are unusable, logs why and keeps the old certificates. Blocks on disk IO.
     fn reload(&self, when: Reread);
@@ -65,7 +62,6 @@ pub async fn keep_fresh(certificates: Vec<Arc<dyn Reload>>) {
     }
 }
 
-/// Returns a warning if the certificate has expired or expires soon.
 fn warning((file, expiry): (&Path, Option<SystemTime>), now: SystemTime) -> Option<String> {
     let file = file.display();
     match expiry?.duration_since(now) {
@@ -82,7 +78,6 @@ fn warning((file, expiry): (&Path, Option<SystemTime>), now: SystemTime) -> Opti
     }
 }
 
-/// File metadata that is compared to detect a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Version {
     inode: u64,

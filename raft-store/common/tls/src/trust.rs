@@ -118,7 +118,7 @@ pub fn check_chain(
     if let Err(error) =
         verify_server_cert_signed_by_trust_anchor(&certificate, &roots, intermediates, now, algorithms)
     {
-        // rustls checks the validity period before the issuer, so these errors apply even without `cas`.
+        // With empty `cas`, only report a wrong validity period, which rustls checks before the issuer.
         let is_about_time = matches!(
             error,
             Error::InvalidCertificate(

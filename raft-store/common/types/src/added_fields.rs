@@ -20,7 +20,8 @@ where
     if *added == A::default() { Ok(()) } else { (MARK, added).encode(encoder) }
 }
 
-/// Decodes the added fields. Also returns, as a `bool`, the first byte of the field that follows them.
+/// Decodes the fields that `encode_added` wrote, or returns their defaults if it wrote none. This consumes
+/// the first byte of the next field, 0 or 1, which is returned as a `bool`.
 pub(crate) fn decode_added<A, D>(decoder: &mut D) -> Result<(A, bool), DecodeError>
 where
     A: Decode<D::Context> + Default + PartialEq,

@@ -19,7 +19,6 @@ impl Build {
             .filter(|commit| !commit.is_empty())
             .or_else(|| commit_of_checkout(env!("CARGO_MANIFEST_DIR")))
             .unwrap_or("unknown");
-        // Only the first call counts.
         let _ = BUILD.set(Self { version, commit });
     }
 

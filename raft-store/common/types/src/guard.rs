@@ -11,7 +11,6 @@ pub const OUTCOME_VERSION: u32 = 1;
 /// The first line of a guard's outcome file. The guard's reports follow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeHead {
-    /// The [`OUTCOME_VERSION`] of the guard that wrote the file.
     pub version: u32,
 }
 

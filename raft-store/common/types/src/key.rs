@@ -36,7 +36,6 @@ pub struct KeyConfig {
     pub tag: String,
 }
 
-/// The namespace and the name that together identify a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyName<'a> {
     pub namespace: &'a str,

@@ -15,9 +15,9 @@ pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
 pub const KILL_MS_MAX: u64 = 2_000;
 /// The minimum time left to kill a backend before its key expires, for ttls from [`BACKEND_TTL_MS_MIN`] up.
 const KILL_MS_MIN: u64 = 1_000;
-/// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any failover (invariant 11).
+/// Shortest ttl of a backend's key. It leaves 3 s for a renewal, longer than any change of the Raft leader
+/// takes (invariant 11 in `docs/internals/invariants.md`).
 pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
-/// The longest possible ttl, one day.
 pub const EXPIRY_MS_MAX: u64 = 86_400_000;
 pub const RENEW_MS_MIN: u64 = 100;
 pub const HEARTBEAT_MS_MAX: u64 = 1_500;
@@ -160,7 +160,6 @@ impl fmt::Display for LeaseConfig {
 impl FromStr for LeaseConfig {
     type Err = FieldError;
 
-    /// Parses and checks a lease. Omitted durations come from [`Self::OMITTED`].
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let mut lease = Self::OMITTED;
         for part in text.split(',').filter(|p| !p.trim().is_empty()) {

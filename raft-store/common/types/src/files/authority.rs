@@ -10,7 +10,7 @@ pub struct Sender<'a> {
     pub data_id: &'a str,
     /// One of the drone's backends holds the key.
     pub holds_key: bool,
-    /// The drone may submit unsaved files, because a restored cluster awaits them or it has admin rights.
+    /// The drone may upload unsaved files after a restore: the cluster awaits this drone, or it is an admin.
     pub may_bring_files: bool,
     /// An administrator has given the drone a job to make exactly this change.
     pub has_job: bool,
@@ -38,8 +38,8 @@ impl FilesChange {
             Self::Reopen { .. } => was_home || (is_from_earlier_epoch && sender.may_bring_files),
             Self::Damaged { .. } => sender.holds_key,
             Self::Replace { .. } => sender.has_job,
-            // After a restore from a backup, also allow a commit of any kind of save, because the key's last
-            // writer may commit a save that it found in the store.
+            // After a restore from a backup, the store may have a save that the record lacks, and the key's
+            // last writer may commit it. So a `Commit` of any kind of save is allowed then.
             _ => self.is_always_permitted() || is_from_earlier_epoch,
         }
     }

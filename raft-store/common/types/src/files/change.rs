@@ -18,17 +18,18 @@ const UNKNOWN_DRONE: &str = "an unknown drone";
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
     /// Lets the backend with fencing `token` write the files. With `continues`, the drone reuses its own
-    /// working copy ([`super::WorkingCopyVerdict::Home`]). Otherwise it starts from the save `head`, and:
-    /// - To displace a drone with unsaved writes, it must have proved that it can write to the store.
-    /// - After a restore from a backup, it must read `head` only once the wait for drones' unsaved files is
-    ///   over, since the previous writer may add a final save until then.
+    /// working copy ([`super::WorkingCopyVerdict::Home`]). Otherwise it starts from the save `head`. If that
+    /// discards another drone's unsaved writes, it must first have shown that it can write to the store.
+    /// After a restore from a backup, it must read `head` only once the cluster has stopped waiting for
+    /// drones to upload their unsaved files, since the previous writer may add a final save until then.
     Open { token: u64, head: Option<Save>, continues: bool },
     /// Commits a save whose objects are all uploaded. A final save ([`SaveKind::End`]) marks the files as
-    /// fully saved. After a restore from a backup, the drone that the record names as writer also uses this
-    /// to commit a save that it found in the store, if that save [outdates](Save::outdates) the record.
+    /// fully saved. After a restore from a backup, the store may have a save that the record lacks. The drone
+    /// that the record names as writer commits it this way, if it [outdates](Save::outdates) that writer.
     Commit { parent: Option<SaveId>, save: Save },
-    /// Makes the calling drone the writer of the files, under a new token and without starting a backend, so
-    /// that it can upload unsaved files from before a restore, or an intact copy of a damaged latest save.
+    /// Makes the calling drone the writer of the files, under a new fencing token and without starting a
+    /// backend. It can then upload files left unsaved when the cluster was restored from a backup, or an
+    /// intact copy of a damaged latest save.
     Reopen { head: Option<Save> },
     /// Reports that the drone with the key's unsaved changes cannot save them.
     #[serde(rename = "Trouble")]
@@ -37,15 +38,17 @@ pub enum FilesChange {
     Damaged { head: SaveId },
     /// Garbage collection has run up to save `anchor`. The next retained save expires in `again_in_ms`.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
-    /// Replaces the files with an operator's save, under a lock's token. This outdates every working copy.
+    /// Replaces the files with a save that an operator supplies. The caller must hold the key as a lock,
+    /// whose fencing token is in the save's id. No drone's working copy is current afterwards.
     Replace { parent: Option<SaveId>, save: Save },
-    /// Reports that the drone rebooted while writing the files: its copy has all of the save `head`, but may
-    /// lack later, unacknowledged writes. Only for a record of the store's current epoch. The drone must send
-    /// this before any change that relies on its copy.
+    /// Reports that the drone's machine rebooted while it was the writer, so unacknowledged writes after the
+    /// save `head` may be lost. Its copy still has all of `head`. The drone must send this before any change
+    /// that uses the copy, and only if the record is of the store's current epoch.
     Rebooted { generation: Generation, head: Option<SaveId> },
     /// Marks the files as fully saved without a new save, since the drone's copy still equals the save
-    /// `head`. The drone must first record that durably in its [`super::Note`], or a restored cluster would
-    /// treat the copy as unsaved. Not allowed after a later save attempt, which may be in the store.
+    /// `head`. The drone must first write that to its [`super::Note`] durably, or a cluster restored from a
+    /// backup would treat the copy as unsaved. It must not send this once it has attempted a newer save,
+    /// which may have reached the store.
     Unchanged { generation: Generation, head: SaveId },
 }
 
@@ -73,19 +76,20 @@ pub struct Holding {
     pub claim_ms: u64,
 }
 
-/// The drones' progress in handing over their unsaved files to a restored cluster that took over their store.
+/// The state of the wait in which a cluster restored from a backup lets drones upload their unsaved files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Handover {
     /// Some drones have not handed over their unsaved files, and the deadline has not passed.
     Pending,
     /// Some drones have missed the deadline to hand over unsaved files, and may have writes of any key.
     Overdue,
-    /// Every known drone has uploaded its unsaved files. A key without a final save ran on an unknown drone.
+    /// Every known drone has uploaded its unsaved files. So if a key's backend still has no final save, it
+    /// ran on a drone that the restored cluster does not know.
     Complete,
     /// Every known drone has handed over its files, except for drones that an operator has given up.
     GivenUp,
-    /// The deadline for drones to hand over unsaved files has passed, but the format level is too low to
-    /// track which drones have done so.
+    /// The deadline for drones to upload their unsaved files has passed. Which drones have done so is
+    /// unknown, because the cluster's data format level is too low to record that.
     Unchecked,
 }
 
@@ -128,8 +132,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points the record at `store`, which has the latest save. The record takes the later `epoch` only if it
-    /// was current in `from_epoch`. A drone with unsaved writes keeps them, and saves to `store`.
+    /// Points the record at a new `store`, which has the latest save. The record advances to the store epoch
+    /// `epoch` only if it is of `from_epoch`. A drone with unsaved writes keeps them, and saves to `store`.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -142,11 +146,12 @@ impl FilesRecord {
             return;
         }
         if self.abandoned.epoch == from_epoch {
-            // Keep the marker of lost writes valid in the new epoch, so responses that await them still fail.
+            // Carry `abandoned` into the new epoch, so that responses held for the lost writes still fail.
             self.abandoned.epoch = epoch;
         }
         if !self.has_save_problem(SaveProblemKind::Missing) {
-            // Mark the save as pending: failing to save to the old store must not move the key off its drone.
+            // Replace any failure to save to the old store with `Pending`, so that another drone cannot take
+            // the key because of that failure.
             let message = message(&format!("the key has moved, and is saved once its drone uses {store}"));
             self.save_problem =
                 Some(SaveProblem { kind: SaveProblemKind::Pending, message, since_ms: now_ms, claim: None });
@@ -167,7 +172,8 @@ impl FilesRecord {
                 if !is_home || !save.outdates(self.generation) || Some(save.id) < self.head_id() {
                     return Verdict::Fenced;
                 }
-                // Keep the record's old store epoch, which shows that other drones may upload newer files.
+                // Keep the old epoch: it shows that the record is from a backup, and that other drones may
+                // upload newer files.
                 (self.head, self.is_open, self.needs_marker, self.save_problem) =
                     (Some(save), false, false, None);
                 self.raise_format(now);
@@ -201,8 +207,8 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // Keep a `Missing` problem, which says that the drone lost its unsaved files. Without it, a
-                // copy that the drone downloads later could be mistaken for those files.
+                // Never overwrite `Missing`, which says that the drone lost its working copy. Otherwise a
+                // copy that it downloads later could be taken for the one with the unsaved writes.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -229,7 +235,8 @@ impl FilesRecord {
                 if self.reusable_head() != Some(head) {
                     return Verdict::Changed;
                 }
-                // Mark the files as saved. Keep an old epoch, which shows that drones may upload newer files.
+                // Mark the files as saved. If the record is from a backup, keep its old store epoch, which
+                // shows that other drones may still upload newer files.
                 self.is_open = false;
                 self.save_problem = None;
                 Verdict::Done
@@ -273,8 +280,8 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // Accept a repeated `Open`, unless the drone has since lost its copy of the files. That loss can
-            // be recorded only by an `Open` with a later fencing token.
+            // A retry of an applied `Open` succeeds, unless the drone has since lost its working copy. The
+            // retry then fails, because only an `Open` with a later fencing token can record that data loss.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -284,8 +291,8 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // Refuse to continue from local files that the drone has reported missing, even if it sent this
-            // request first. If the files have reappeared, they must be saved before the key starts.
+            // The drone has reported its working copy as missing, so refuse to start from it, even if this
+            // request was sent before the report. A copy that reappears must be saved before the key starts.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -297,7 +304,8 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // With `OnLoss::Wait`, record a data loss: a drone declared lost may have had unsaved writes.
+                // A drone that an operator declared lost may have had unsaved writes of any key. With
+                // `OnLoss::Wait`, record that as a data loss if the key has a save.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -307,7 +315,7 @@ impl FilesRecord {
         }
         if leaves_home && !self.may_resume(on_loss, now.home) {
             if now.home == HomeState::Present && self.save_problem.is_none() && is_current && !is_home {
-                // The previous drone reopened the files after this start was scheduled. Wait for its save.
+                // Another drone became the writer since this start was scheduled. Wait for its save.
                 return Verdict::Wait;
             }
             if !self.may_be_claimed(on_loss) {
@@ -372,7 +380,8 @@ impl FilesRecord {
 
     fn enter(&mut self, generation: Generation) {
         if !self.is_current(generation.epoch) {
-            // The record may be from a backup, so mark all earlier backends' writes as possibly lost.
+            // The record may be from a backup, and then cannot show whether earlier backends' writes were
+            // saved. Mark them all as possibly lost.
             self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
             (self.collection, self.save_problem) = (None, None);
         }
@@ -385,8 +394,8 @@ impl FilesRecord {
         self.raise_format(now);
     }
 
-    /// Raises the record's save format to the newest that the requesting drone reads. That drone is about to
-    /// write saves, or has found saves made after the backup, and either may use that format.
+    /// Raises the record's save format to the newest that the requesting drone reads. That format may be used
+    /// by the saves that this drone will write, or by saves newer than the backup that it found in the store.
     fn raise_format(&mut self, now: &ChangeContext) {
         self.format = self.format.max(now.caller_format);
     }

@@ -21,8 +21,8 @@ pub struct Checkpoints {
     pub pause: Option<Pause>,
 }
 
-/// Keeps a key from starting while its backend is stopped to restore a save. For the reserved key that stores
-/// a template's code, this instead holds the fencing token of the last upload or deletion.
+/// Blocks starts of a key while its backend is stopped so that an earlier save can be restored. The keys that
+/// store templates' code reuse this type, to hold the fencing token of the code's last upload or deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
     /// The fencing token with which a restore may replace the files, once the backend has ended and saved.

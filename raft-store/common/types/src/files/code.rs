@@ -29,7 +29,6 @@ pub fn code_key(template: &str) -> KeyConfig {
     KeyConfig { name: template.to_owned(), namespace: CODE_NAMESPACE.to_owned(), tag: String::new() }
 }
 
-/// Returns true if this is the [`code_key`] of a valid template name.
 pub fn is_code_key(namespace: &str, name: &str) -> bool {
     namespace == CODE_NAMESPACE && check_name("name", name).is_ok()
 }

@@ -20,7 +20,6 @@ const PATTERN_BYTES_MAX: usize = 256;
 const EXCLUDE_BYTES_MAX: usize = 4096;
 /// The default `exclude` pattern if the directory is the backend's `HOME`. The pattern limits ignore it.
 pub const CACHE_PATTERN: &str = "/.cache";
-/// The name of [`FilesConfig::exclude`] in errors.
 pub const EXCLUDE_FIELD: &str = "spawn_config.files.exclude";
 
 /// The policy for a key whose unsaved files are on a lost machine.
@@ -86,7 +85,8 @@ pub struct FilesConfig {
     pub home: Option<bool>,
 }
 
-/// Returns the `save` mode for socket messages and stored data that omit it. API requests get `always`.
+/// Returns the `save` mode of socket messages and stored data that omit the field. An API request that omits
+/// it gets a different default, `always`.
 fn absent_save() -> SaveMode {
     SaveMode::Response
 }

@@ -7,7 +7,6 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The URL of the built-in store.
 pub const CLUSTER_STORE: &str = "cluster://";
 
 /// Returns true if `url` is [`CLUSTER_STORE`], with any number of slashes.
@@ -58,9 +57,9 @@ impl Voters {
     /// Returns true if the voters can change to `next` without losing a save. `complete` gives each replica's
     /// log index up to which it has all saves. The change was first requested at log index `wanted`.
     ///
-    /// A majority of `next` must have reached `wanted` and the last change, [`Self::index`]. A later save is
-    /// on a majority of the current voters, which overlaps every majority of `next`. The following change of
-    /// voters waits for that save, even if it was requested earlier.
+    /// A majority of `next` must have all saves up to `wanted` and up to the last change, [`Self::index`]. A
+    /// later save is safe too: it is on a majority of the current voters, which overlaps every majority of
+    /// `next`. The change after this one waits for that save to be copied, even if it was requested first.
     ///
     /// A majority of the current voters must have reached [`Self::index`] too. Replicas record the voters
     /// before reporting an index, so voters that are two changes old cannot satisfy [`have_all_saves`].
@@ -88,7 +87,8 @@ impl Voters {
     }
 }
 
-/// The Raft voters as stored in a replica's directory, for a restored cluster that takes the directory over.
+/// The Raft voters as stored in a replica's directory. A cluster restored from a backup reads them to tell
+/// whether the directories that it finds have every save.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct RecordedVoters {
     pub epoch: u64,

@@ -26,10 +26,10 @@ pub struct Here<'a> {
     pub boot_id: &'a str,
 }
 
-/// The classification of a working copy against its key's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WorkingCopyVerdict {
-    /// The working copy is current, and may be ahead of the last save. It must be saved or used by a start.
+    /// The working copy is the current one, and may have writes that the last save lacks. The drone must
+    /// either save it or start the key's backend on it.
     Home,
     /// The working copy equals the last committed save.
     Equal,
@@ -49,25 +49,27 @@ impl Note {
         here: Here<'_>,
     ) -> WorkingCopyVerdict {
         let is_current = record.is_current(epoch);
-        // Check whether this drone is still the key's writer. That is reliable even if `record` is from a
-        // backup, because a drone that had taken over the files would have written a newer `head`.
+        // Check whether this drone is still the key's writer. That works even if `record` is from a backup:
+        // any drone that became the writer since would have made a save, which `head` would show.
         let is_home =
             record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
-            // The working copy can be newer than `head` if it was saved before a delayed `Reopen` applied.
+            // A `Reopen` that is applied late sets `head` to the save that was the latest when it was sent.
+            // If the working copy was saved in between, it is newer than `head`.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // The working copy equals the last final save, but may not be the newest copy: `record` is
-                // from a backup, and the key may have run on another drone since.
+                // `record` is from a backup, and the key may have run on another drone after that backup. So
+                // this copy is not `Home`: it equals the last final save, but may not be the newest copy.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone was recorded as the key's writer, but stopped before it could set `self.opened`.
+                // The record names this drone as the writer, so the copy is the current one. The drone only
+                // stopped before it could set `self.opened`.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }
@@ -91,9 +93,9 @@ impl Note {
         }
     }
 
-    /// Returns true if the working copy was in use at a power loss, so it is usable only if its content
-    /// equals the save `head`. If it does, the caller may mark it as an unmodified copy of `head`, but must
-    /// first apply [`super::FilesChange::Rebooted`] if the key's record still expects unsaved writes.
+    /// Returns true if the machine rebooted while the working copy was in use, so the copy is usable only if
+    /// its content equals the save `head`. The caller compares them, and if they are equal may mark the copy
+    /// as unmodified. If the key's record is still open, it must first send [`super::FilesChange::Rebooted`].
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
             && self.may_be_torn(here)
@@ -106,9 +108,9 @@ impl Note {
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Returns true if a restored cluster resumed the key from a save older than this copy's `base`, so the
-    /// copy may be the only one with that data. `record` keeps only the key's last data loss. If that loss
-    /// predates the restore, this may wrongly return true, which only keeps the working copy.
+    /// Returns true if, after a restore from a backup, the key resumed from a save older than this copy's
+    /// `base`. The copy may then be the only one with that data. `record` has only the key's last data loss,
+    /// so a loss from before the restore can give a false positive, which merely keeps the working copy.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

@@ -21,10 +21,10 @@ pub struct FilesRecord {
     pub home: Option<Home>,
     /// The record is *open*: the home drone may have writes that the last committed save lacks.
     pub is_open: bool,
-    /// The last writer whose writes may be lost. Later writers' changes are saved or still on their drone.
+    /// The latest writer whose writes may be lost. Those of later writers are saved or still on their drone.
     pub abandoned: Generation,
-    /// The key has left a lost drone, and must write a new save before its backend starts. Otherwise a late
-    /// upload by the lost drone could become the newest save in the store.
+    /// The key has resumed without a lost drone's writes, and needs a new save before its backend starts.
+    /// Otherwise a late upload by the lost drone could become the newest save in the store.
     pub needs_marker: bool,
     /// A stored object of the last committed save is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
@@ -96,7 +96,8 @@ pub struct SaveProblem {
     pub kind: SaveProblemKind,
     pub message: String,
     pub since_ms: u64,
-    /// A backend waiting to take the key over on another drone: its fencing token, and when it began to wait.
+    /// A backend on another drone that is waiting to start without the unsaved writes: its fencing token, and
+    /// when it began to wait.
     pub claim: Option<(u64, u64)>,
 }
 
@@ -120,9 +121,10 @@ pub struct Loss {
     pub resumed_from: Option<Save>,
 }
 
-/// A scheduled garbage collection. From `at_ms` on, objects older than the save `anchor` may be deleted,
-/// unless `anchor` or a save that it retains needs them. This is safe because `anchor` was the latest save at
-/// least an hour earlier, and no save older than the latest can be committed.
+/// A scheduled garbage collection. From `at_ms` on, stored objects older than the save `anchor` may be
+/// deleted, unless `anchor` or an earlier save that it retains needs them. This is safe because `anchor` was
+/// the latest save an hour or more before `at_ms`, so downloads of older saves have had time to finish, and
+/// because a save older than the latest cannot be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Collection {
     pub at_ms: u64,
@@ -175,8 +177,9 @@ impl FilesRecord {
         self.head.is_some_and(|head| head.kind != SaveKind::Delete)
     }
 
-    /// Returns the last save if it can stand in for the final save of a backend that changed nothing. It must
-    /// be a final save itself, because the next start or a restored cluster treats other kinds specially.
+    /// Returns the last save if a backend that changed nothing can reuse it as its final save. It must be a
+    /// final save itself: to the next start or a restored cluster, other kinds can mean unsaved writes or a
+    /// rollback.
     pub fn reusable_head(&self) -> Option<SaveId> {
         let needs_save = self.format < SaveFormat::V2
             || self.is_damaged
@@ -196,8 +199,9 @@ impl FilesRecord {
         self.save_problem.as_ref().is_some_and(|save_problem| save_problem.kind == kind)
     }
 
-    /// Returns the record's last save, so that a store that lacks saves never rolls the files back. If the
-    /// record predates `epoch`, returns `largest`, the store's newest save, instead if that is newer.
+    /// Returns the latest save. That is the record's own, so that a store that lacks saves never rolls the
+    /// files back. But a record that predates `epoch` may be from a backup, so then `largest`, the store's
+    /// newest save, wins if it is newer.
     pub fn head_by(&self, epoch: u64, largest: Option<Save>) -> Option<Save> {
         let newer = largest.filter(|save| !self.is_current(epoch) && Some(save.id) > self.head_id());
         newer.or(self.head)
@@ -231,8 +235,8 @@ impl FilesRecord {
         match (can_start, has_failed) {
             (true, false) => StartScope::OnlyAtHome,
             _ if self.may_be_claimed(on_loss) => StartScope::Anywhere,
-            // Retry a failed start on the home drone only if that drone cannot save. Otherwise wait for its
-            // final save, after which the key can start anywhere.
+            // The last start on the home drone failed. Retry there if it cannot save, since only it has the
+            // unsaved writes. Otherwise wait for its final save, which lets the key start anywhere.
             (true, true) if self.save_problem.is_some() => StartScope::OnlyAtHome,
             _ => StartScope::Unavailable,
         }

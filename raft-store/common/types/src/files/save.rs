@@ -1,4 +1,4 @@
-//! Saves and their ids, which also order them.
+//! Saves, which are snapshots of a key's files, and their ids. A later save has a larger id.
 
 use crate::field_error::FieldError;
 use bincode::{Decode, Encode};

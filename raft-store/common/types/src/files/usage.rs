@@ -11,7 +11,6 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Estimates the disk space that a download of `save` takes.
     pub fn of_save(save: &Save) -> Self {
         let blocks = save.files.saturating_mul(BLOCK_BYTES);
         Self { bytes: save.bytes.saturating_add(blocks / 2).max(blocks), files: save.files }

@@ -9,8 +9,8 @@ use super::{FilesRecord, Generation};
 pub enum Writes {
     /// The backend has ended, and a committed save has all of its writes.
     Saved,
-    /// The writes are still on the key's home drone, and a save requested under `token` will include them.
-    /// That is the fencing token of this backend, or of a later one on the same working copy.
+    /// The writes are still on the drone that last ran the key. `token` is the fencing token of this backend,
+    /// or of a later one on the same working copy. A save requested with it will include the writes.
     AtHome { token: u64 },
     /// The backend has not opened the key's files yet, as far as the record shows.
     Unknown,
