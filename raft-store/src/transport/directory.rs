@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
-/// The length limit of a peer's URL and version. Every response has the leader's URL in a header.
+/// The length limit of a peer's URL and version, since the leader's URL is a header of every HTTP response.
 const TEXT_BYTES_MAX: usize = 512;
 
 #[derive(Default)]
@@ -38,7 +38,6 @@ impl Directory {
         self.introduced.lock().get(&id).map(|(_, versions)| versions.clone())
     }
 
-    /// Subscribes to changes of any member's URL or versions.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

@@ -3,8 +3,8 @@
 //! When a process ends, its kernel closes its connections and refuses new ones. A follower that observes the
 //! close ([`super::leader_link`]) and then a refusal is free to elect another leader at once.
 //!
-//! A firewall can cause the same symptoms. If it cuts off a minority, no one is disturbed. If it cuts off a
-//! majority, the leader could commit nothing anyway, and is replaced once.
+//! A firewall can cause the same symptoms. If it cuts a minority off from the leader, those cannot win an
+//! election. If it cuts off a majority, the leader could commit nothing anyway, and one election replaces it.
 
 use super::leader_link::{LeaderLink, Leadership};
 use crate::election::run::Elector;

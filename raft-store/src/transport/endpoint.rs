@@ -111,7 +111,7 @@ impl Endpoint {
     fn check_certificate(&self, id: u64, certificate: Option<&CertificateDer<'_>>) -> Result<(), Refusal> {
         let Some(certificate) = certificate else { return Ok(()) };
         if !self.membership.has_joined(self.me.id) {
-            // Defer the check to `until_cert_rejected`, since a new member does not know its peers yet.
+            // This member is new and does not know its peers' names yet. `until_cert_rejected` checks later.
             return Ok(());
         }
         let here = self.membership.member(id).map(|member| member.peer_addr);
@@ -219,7 +219,6 @@ impl Endpoint {
         Ok(Naming { cluster_id: self.me.cluster_id.clone(), member_id: target, founding: None })
     }
 
-    /// Records that member `target` has refused the connection, and returns the error message.
     pub fn was_refused(&self, (target, node): (u64, &Member), dial: Dial, refusal: &Refusal) -> String {
         if *refusal == Refusal::Removed {
             self.membership.dismiss();

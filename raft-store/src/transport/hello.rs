@@ -6,7 +6,6 @@ use super::wire::{Hello, Refusal, Versions};
 use crate::identity::naming::{DiskIdentity, Me, Start};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 
-/// The receiver's knowledge of a connecting member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KnownSender {
     /// The sender's disk in the committed membership, or `None` if the receiver does not know the sender.
@@ -17,8 +16,9 @@ pub struct KnownSender {
     pub seen: Option<Start>,
 }
 
-/// Accepts or refuses a peer's handshake. Because this member's log may lag, it accepts an unknown sender
-/// that names this member's id and disk correctly, and a sender that is too new for the local `format_level`.
+/// Accepts or refuses a peer's handshake. This member's log may lag, so two kinds of sender are accepted: an
+/// unknown one that names this member's id and disk correctly, and one whose program supports only levels
+/// above the `format_level` applied here.
 pub fn judge(
     me: &Me,
     versions: &Versions,
@@ -46,7 +46,8 @@ pub fn judge(
     if !hello.starts.are_plausible() {
         return Err(Refusal::SetBack(hello.starts.last().number));
     }
-    // Require support for `FORMAT_LEVEL_MIN`, to which a leader raises an old cluster without asking members.
+    // The sender must support `FORMAT_LEVEL_MIN` even if the cluster's level is lower, because a leader
+    // raises such a cluster to that level without asking its members.
     let needed = format_level.max(FORMAT_LEVEL_MIN);
     if versions.format_level_max < needed {
         return Err(Refusal::Other(level_error("the member that connects", versions, needed)));

@@ -44,7 +44,8 @@ where
     };
     let last =
         prev.into_iter().chain(request.entries.iter().map(|entry| entry.log_id)).rfind(|id| is_known(*id))?;
-    // Count the skipped entries as acknowledged, so that a later conflict on them is reported as data loss.
+    // The follower is known to have the entries up to `last`, so they are not sent. Record them as
+    // acknowledged, so that it is reported as having lost data if it later lacks them.
     endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
 }

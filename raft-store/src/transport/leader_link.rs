@@ -12,7 +12,6 @@ pub struct Leadership {
 
 #[derive(Default)]
 struct PeerConnections {
-    /// The number of open connections from each member that has any.
     open: BTreeMap<u64, usize>,
     /// The newest leader that has sent a message.
     leader: Option<Leadership>,
@@ -28,7 +27,6 @@ impl PeerConnections {
     }
 }
 
-/// Tracks the newest leader, and whether it is connected to this member.
 #[derive(Default)]
 pub struct LeaderLink(watch::Sender<PeerConnections>);
 

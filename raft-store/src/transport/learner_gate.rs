@@ -17,7 +17,6 @@ pub const PROMOTION_POLL: Duration = Duration::from_millis(5);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// The uncommitted entries that are held back on one connection.
 #[derive(Default)]
 pub struct LearnerGate {
     held: Option<Request>,

@@ -97,8 +97,9 @@ fn timed_out(addr: &str) -> io::Error {
     io::ErrorKind::TimedOut.into()
 }
 
-/// Like [`open`], but if `addr` fails or is slow, also tries `hints`, the addresses at which the member was
-/// seen. A hint counts only if the member on `disk` accepts there; otherwise the result is that of `addr`.
+/// Like [`open`], but if `addr` fails or is slow, also tries `hints`, other addresses at which the member was
+/// seen. A hint is used only if the process there accepts and has the member's disk identity, `disk`.
+/// Otherwise the result is that of `addr`.
 pub async fn open_member(
     (addr, hints): (&str, &[SocketAddr]),
     disk: DiskIdentity,
@@ -133,7 +134,6 @@ enum ReceiveError {
     Refused(&'static str),
 }
 
-/// The accepting side of the handshake.
 #[derive(Default)]
 pub struct Openings {
     /// If set, only TLS connections are accepted.
@@ -149,7 +149,6 @@ impl Openings {
         Self { tls, owner_only, logged: Mutex::default() }
     }
 
-    /// Does the TLS handshake, if any, and reads the connection's greeting.
     pub async fn receive(
         &self,
         socket: TcpStream,
@@ -216,7 +215,8 @@ impl Openings {
     }
 }
 
-/// Returns whether `begin` starts a TLS handshake. As a frame length it would exceed [`OPENING_BYTES_MAX`].
+/// Returns whether `begin`, a connection's first bytes, starts a TLS handshake. A plain greeting cannot start
+/// so: read as its frame length, these bytes would exceed [`OPENING_BYTES_MAX`].
 fn is_tls(begin: &[u8]) -> bool {
     match begin {
         [0x16, 0x03, minor, ..] => *minor > 0,
@@ -237,7 +237,6 @@ async fn first(frames: &mut Frames) -> io::Result<BytesMut> {
     next_greeting(frames).await.ok_or(io::ErrorKind::UnexpectedEof)?
 }
 
-/// Sends a plain-text refusal to a peer that connects without TLS.
 async fn refuse_plain(socket: TcpStream) -> io::Result<()> {
     let mut frames = frames(Stream::Plain(socket));
     // Read the peer's greeting first: closing a socket with unread data can discard our response.

@@ -32,7 +32,8 @@ struct Responder {
 
 #[derive(Default)]
 pub struct OtherClusters {
-    /// This cluster's origin if it was restored, cached because the raft thread must not read the state.
+    /// If this cluster was restored from a backup: from which cluster, and when. Cached here because the raft
+    /// thread must not read the state.
     own: Mutex<Option<RestoreOrigin>>,
     /// When each controller of another cluster has last connected, by its cluster's id and its URL.
     callers: Mutex<BTreeMap<(String, String), Instant>>,
@@ -84,7 +85,8 @@ impl OtherClusters {
         }
     }
 
-    /// Records whether `response`, from the address of `member`, came from a restored copy of `cluster_id`.
+    /// Records whether `response`, from the address of `member`, came from a cluster that was restored from a
+    /// backup to replace this cluster (`cluster_id`).
     pub fn learn<T>(&self, cluster_id: &str, member: u64, peer_addr: &str, response: &Greeting<T>) {
         let successor = response.extension::<RestoreOrigin>(RESTORE_ORIGIN).filter(|origin| {
             origin.cluster_id.len() <= TEXT_BYTES_MAX && origin.succeeds(cluster_id, self.own.lock().as_ref())

@@ -33,7 +33,7 @@ pub struct Sightings {
 }
 
 impl Sightings {
-    /// Records the address from which a member connected. Ignores loopback, which would lead back here.
+    /// Records the IP address from which a member connected. Ignores loopback: dialling it reaches this host.
     pub fn saw(&self, id: u64, source: IpAddr) {
         let source = source.to_canonical();
         if !source.is_loopback() {

@@ -47,7 +47,6 @@ impl Versions {
         }
     }
 
-    /// Returns the newest protocol that both sides speak, if there is one.
     pub fn common_protocol(&self, other: &Self) -> Option<u32> {
         let newest = self.protocol_max.min(other.protocol_max);
         (newest >= self.protocol_min.max(other.protocol_min)).then_some(newest)
@@ -100,7 +99,6 @@ pub enum Mode {
     Channel,
 }
 
-/// The first message from the connecting side.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Opening {
     Hello(Hello),
@@ -248,7 +246,6 @@ pub enum AppendReply {
     HigherVote(WireVote),
 }
 
-/// The answer to one request of an append connection.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum StreamReply {
     Matching(Option<WireLogId>),

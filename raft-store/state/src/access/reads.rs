@@ -21,7 +21,8 @@ pub impl<R: ReadState> View<R> {
         Ok(false)
     }
 
-    /// Returns the digests of access tokens that removed machines named `machine` left as valid URL issuers.
+    /// Returns the hashes of the access tokens that were revoked by removing a machine named `machine`, but
+    /// whose key URLs are still valid.
     fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
         let rows = self.0.scan(Table::RetiredIssuers, &[], None, ACCESS_TOKENS_MAX)?.into_iter();
         Ok(rows.filter(|(_, name)| name == machine.as_bytes()).map(|(digest, _)| digest).collect())

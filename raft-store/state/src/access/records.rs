@@ -29,7 +29,7 @@ pub struct KeyRevocation {
     /// When the sweep deletes this revocation. The index `key_revocation_ends` lists it under this time.
     pub forget_at_ms: u64,
     /// Proxies of release 0.7 close the connections whose token was issued before this log index. Later
-    /// releases only maintain the field. It never exceeds `index`.
+    /// releases still write the field, but no proxy of theirs reads it. It never exceeds `index`.
     pub closes_below: u64,
     /// The [`issuer_id`] whose quota the revocation counts against. `None` if an administrator made it.
     pub issuer: Option<String>,

@@ -19,7 +19,6 @@ pub impl<R: ReadState> View<R> {
         Ok(self.key_revocation(&row)?.map_or(0, |revocation| revocation.deleted_at_index))
     }
 
-    /// Returns the number of revocations that count against the quota of `issuer`.
     fn issuer_revocations(&self, issuer: &str) -> Result<u64, StateError> {
         self.count(Table::IssuerRevocations, issuer.as_bytes(), "an issuer's number of revocations")
     }

@@ -33,7 +33,8 @@ pub(crate) fn revoke_key_tokens(
     Ok(Changed(true))
 }
 
-/// Records a key's deletion in its revocation row, so that the output of its earlier backends is hidden.
+/// Records the log index of a key's deletion in its revocation row. The API hides the output of backends that
+/// started before that index.
 pub(crate) fn remember_deletion(cx: &mut Context, key: KeyName) -> Result<(), StateError> {
     let row = row_keys::key_revocation(key, None, None);
     let revocation = cx.view().key_revocation(&row)?;

@@ -12,11 +12,11 @@ use holdfast_types::{DroneId, FencingToken, KeyConfig, KeyName};
 pub enum AlarmResults {
     /// The writes are saved, an operator deleted the files, or the alarm's template was deleted.
     Settled,
-    /// The backend with fencing token `token` is running on the working copy that has the writes.
+    /// The writes are in the local files of a backend that is still running, with fencing token `token`.
     InUse { token: FencingToken },
-    /// The writes are on the key's home drone, which has yet to save them.
+    /// The writes are only on the drone where the key last ran, which has yet to save them.
     AtHome,
-    /// The key has restarted without the writes, or its next start would.
+    /// The key has restarted from files that lack the backend's writes, or its next start would.
     Lost,
 }
 
@@ -46,7 +46,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::UnsavedAlarms, &row_keys::key(key))
     }
 
-    /// Returns up to `limit` rows of the table `unsaved_alarms`, starting after the row key `after`.
     fn unsaved_alarms(
         &self,
         after: &[u8],
@@ -76,7 +75,8 @@ pub impl<R: ReadState> View<R> {
         if self.held_key(&key, now_ms)?.is_some_and(|held| held.token == token) {
             return Ok(AlarmResults::InUse { token });
         }
-        // Writes on a live drone that cannot save are not lost yet: the store may be down for every drone.
+        // Do not count the writes as lost just because their live drone cannot save them: the file store may
+        // be down for every drone.
         let is_lost = match self.home_state(&record, alarm.ttl_ms, now_ms)? {
             HomeState::Declared => true,
             _ if alarm.on_loss != OnLoss::Resume => false,

@@ -23,9 +23,10 @@ pub struct AlarmRecord {
     /// token started after that.
     pub rung_index: Option<u64>,
     /// The log index at which the alarm was set, or `None` once a backend has set or read it. A backend that
-    /// started before that index (its fencing token is smaller) cannot change the alarm.
+    /// started earlier (its fencing token is smaller) may not know of the alarm, and so may not change it.
     pub unread_since: Option<u64>,
-    /// A backend tried to change this alarm without reading it. The alarm then does not keep it running.
+    /// True if a backend tried to change this alarm without having read it. Once the alarm rings, it then
+    /// does not keep that backend from being stopped as idle.
     pub is_passed_over: bool,
     /// The alarms queued to replace this one when it ends, earliest first.
     pub later: Vec<LaterAlarm>,
@@ -51,7 +52,7 @@ impl AlarmRecord {
         (self.template_id, &self.tag, self.at_ms) == (other.template_id, &other.tag, other.at_ms)
     }
 
-    /// Returns true if the alarm was set while the backend with `token` ran, and no backend has read it.
+    /// Returns true if the alarm was set after the backend with `token` started, and no backend has read it.
     pub fn is_unread_by(&self, token: FencingToken) -> bool {
         self.unread_since.is_some_and(|index| index > token.index())
     }

@@ -4,8 +4,9 @@
 //!   set ──▶ waiting ──Ring──▶ rung: the key is kept ──▶ moved, deleted, or done
 //! ```
 //!
-//! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so it is started,
-//! backed off and listed like any kept key ([`crate::kept`]). An operator's own `Keep` is left unchanged.
+//! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], the rule to keep it
+//! running. The key is then started, backed off and listed like one that an operator keeps running
+//! ([`crate::kept`]). An operator's own `Keep` is left unchanged.
 //!
 //! From [`holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only alarms that it
 //! can know of. Its exit ends an alarm that rang before its start and has not been set since. Its requests
@@ -62,7 +63,7 @@ pub(super) fn change_alarm(
     }
     let key = &backend.key;
     let old = cx.view().alarm(key.as_name())?;
-    // Protect another template's alarm: the backend's tenant may not be allowed to use that template.
+    // A backend may not change another template's alarm: its tenant may have no right to use that template.
     let is_foreign = old.as_ref().is_some_and(|alarm| alarm.template != from.name);
     let wanted = match at_ms {
         Some(_) if is_foreign => return Err(Refusal::AlarmOfOtherTemplate.into()),
@@ -87,7 +88,7 @@ pub(super) fn change_alarm(
     {
         let is_due = old.rung_index.is_some();
         if old.is_unread_by(backend.token) {
-            // Restart the backend's idle timer, because the rung alarm no longer keeps it awake.
+            // Until now the due alarm kept the backend from being stopped as idle. Restart its idle timer.
             if is_due
                 && !old.is_passed_over
                 && let Some(activity) = backend.activity.as_mut()
@@ -217,8 +218,8 @@ pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
 }
 
-/// Returns true if an alarm that has rung keeps `backend` from being stopped as idle. It does not if the
-/// backend tried to change the alarm without having read it.
+/// Returns true if `backend` must not be stopped as idle, because its key's alarm has rung. Returns false if
+/// the backend tried to change that alarm without having read it.
 pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(backend.key.as_name())?;
     Ok(alarm.is_some_and(|alarm| {
@@ -234,8 +235,8 @@ pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<()
     if !ended.was_started_by_alarm() || !has_finished {
         return Ok(());
     }
-    // If the backend has already moved or deleted the alarm that started it, use that alarm's time. The alarm
-    // is remembered until the backend's writes are saved, and rings again if they are lost.
+    // Remember the finished alarm until the backend's files are saved, so that it rings again if they are
+    // lost. If the backend already moved or deleted the alarm that started it, use that alarm's time.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(ended.key.as_name())?
         && alarm.rung_index.is_some_and(|index| index < ended.token.index())

@@ -1,4 +1,5 @@
-//! When a backend with files ends an alarm, the alarm is remembered until the writes up to then are saved.
+//! Remembers an ended alarm until the files that its backend wrote up to then are saved to the store. If
+//! those writes are lost, the alarm is set again, so that its work is redone.
 //!
 //! ```text
 //!   exit with 0, move, delete ──▶ unsaved ─┬─ saved ──▶ forgotten
@@ -7,8 +8,8 @@
 //!
 //! An unsaved alarm starts no backend, so a slow save repeats no work. Each change of the key's files record
 //! re-evaluates the alarm. Two events are not in the Raft log, so the leader proposes
-//! [`crate::alarms::AlarmCommand::Settle`] for them: the key's home drone falls silent, or a running backend
-//! begins a save after the alarm ended.
+//! [`crate::alarms::AlarmCommand::Settle`] for them: the drone that has the key's files falls silent, or a
+//! running backend begins a save after the alarm ended.
 
 use super::reads::{AlarmReads, AlarmResults};
 use super::records::{AlarmRecord, UnsavedAlarm};
@@ -71,7 +72,7 @@ fn reinstate_alarm(cx: &mut Context, key: KeyName, unsaved: UnsavedAlarm) -> Res
     let UnsavedAlarm { template, template_id, tag, at_ms, .. } = unsaved;
     let index = cx.at.index;
     let alarm = match cx.view().alarm(key)? {
-        // Drop the old alarm if the key's current alarm uses another template.
+        // Do not restore the alarm if the key now has an alarm of another template.
         Some(other) if other.template != template => return Ok(()),
         Some(next) => next.with_unread(at_ms, index),
         None => {

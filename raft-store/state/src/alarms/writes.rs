@@ -8,7 +8,6 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 use holdfast_types::KeyName;
 
-/// A parsed entry of the index `alarm_times`.
 pub(super) struct TimeEntry<'a> {
     pub(super) template: &'a str,
     pub(super) template_id: u64,
@@ -76,7 +75,7 @@ pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
     cx.put(Table::Meta, row_keys::ALARM_COUNTS, counts);
 }
 
-/// Drops a keep-running rule that only the key's alarm had set, and restarts the backend's idle timer.
+/// Stops keeping the key running if only its alarm asked for that, and restarts its backend's idle timer.
 fn end_keep_by_alarm(cx: &mut Context, key: KeyName) -> Result<(), StateError> {
     if !cx.view().key_rules(key)?.is_by_alarm {
         return Ok(());

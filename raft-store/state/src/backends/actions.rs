@@ -55,7 +55,8 @@ pub(crate) fn request_termination(
     if backend.has_ended() {
         return Ok(false);
     }
-    // Cancel any pending termination for idleness: the drone may ignore that order, so it does not suffice.
+    // Cancel any pending termination for idleness. It cannot stand in for this request, because the drone
+    // ignores it if the backend has had a connection since.
     cancel_idle_end(cx, &mut backend)?;
     let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
     let (kind, reason) = asked.unwrap_or((kind, reason));

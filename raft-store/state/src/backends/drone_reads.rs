@@ -37,7 +37,6 @@ pub impl<R: ReadState> View<R> {
         follow(read_id, |id| self.drone(*id), |id| unknown_drone(*id))
     }
 
-    /// Returns the record of an operator's declaration that the drone `name` is lost, if there is one.
     fn lost_drone(&self, cluster: &str, name: &str) -> Result<Option<LostDroneRecord>, StateError> {
         self.read(Table::LostDrones, &row_keys::pair(cluster, name))
     }

@@ -53,8 +53,8 @@ pub struct DroneSession {
     /// The IP address that the drone connected from, or empty if unknown.
     pub address: String,
     pub registered_index: u64,
-    /// The session's backend list was applied, or the session was resumed. Until then the drone gets no
-    /// actions and no new backends. Always true for a Plane drone, which sends no list.
+    /// True once the drone's report of its running backends is applied, or the session was resumed. Until
+    /// then the drone gets no actions and no new backends. Always true for a Plane drone, which sends none.
     pub is_listed: bool,
     /// The member id of the controller that serves the session.
     pub controller: u64,
@@ -63,7 +63,6 @@ pub struct DroneSession {
 }
 
 impl DroneRecord {
-    /// Returns the time of the drone's last registration or heartbeat.
     pub fn heard_at_ms(&self) -> u64 {
         self.heartbeat.map_or(0, |heartbeat| heartbeat.at_ms).max(self.registered_at_ms)
     }

@@ -93,8 +93,9 @@ fn is_end_current(backend: &BackendRecord, drone: &DroneRecord) -> bool {
 
 /// Returns the start of a spawn's lease on the drone's clock, or `None` if `action` is no spawn for it.
 ///
-/// For a Holdfast drone, the lease starts at the last heartbeat before the acquisition, whose time is
-/// calculated back from the latest one. Heartbeats are recorded late, so the result errs early.
+/// For a Holdfast drone, the lease starts when the last heartbeat before the acquisition was recorded. That
+/// time is the drone's clock at its latest heartbeat, minus the cluster time between the two. A heartbeat is
+/// recorded after it is sent, so the result may be too early, which only shortens the lease.
 fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
     let PendingAction::Spawn { target, local_time_ms, heartbeat_at_ms, .. } = action else { return None };
     match target {

@@ -5,7 +5,8 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 
-/// A Holdfast drone that misses this many heartbeats is refused new backends. Proposers skip it even earlier.
+/// A Holdfast drone that misses this many heartbeats is refused new backends when the entry is applied. The
+/// controller that proposes a start skips a silent drone even earlier.
 const HEARTBEATS_MISSED_MAX: u64 = 10;
 
 /// The requirements that a key's ttl places on a drone, such as the age of its last heartbeat.
@@ -22,7 +23,6 @@ impl Demand {
         Self { formed, format_level, own_ttl_ms: None }
     }
 
-    /// Overrides the default ttl with the key's own, if it has one.
     #[must_use]
     pub fn with_own_ttl(self, own_ttl_ms: Option<u64>) -> Self {
         Self { own_ttl_ms, ..self }
@@ -36,8 +36,9 @@ impl Demand {
         heartbeat_ms(self.formed.renew_ms)
     }
 
-    /// Returns the maximum heartbeat age for any drone, a third of the ttl. A new backend's lease counts from
-    /// the drone's last heartbeat, so this leaves it at least half of the time until its soft deadline.
+    /// Returns how old any drone's last heartbeat may be for it to get a new backend: a third of the ttl. The
+    /// backend's lease counts from that heartbeat, so at least half of the time until the lease makes the
+    /// drone terminate it (`soft_terminate_ms`) is still left.
     pub fn any_heartbeat_age_ms_max(&self) -> u64 {
         if self.format_level < FORMAT_LEVEL_OWN_LEASES {
             return self.formed.renew_ms / 2;
@@ -50,7 +51,6 @@ impl Demand {
         now_ms.saturating_sub(drone.heard_at_ms()) > self.heartbeat_age_ms_max(drone)
     }
 
-    /// Returns the maximum heartbeat age at which `drone` is still eligible.
     pub fn heartbeat_age_ms_max(&self, drone: &DroneRecord) -> u64 {
         let silent_ms = if drone.is_plane() || self.format_level < FORMAT_LEVEL_OWN_LEASES {
             u64::MAX
@@ -61,9 +61,9 @@ impl Demand {
     }
 }
 
-/// Returns the drone's last heartbeat if it can take a new backend: its backend list was applied, it has
-/// room, it is neither draining nor stopping, and it supports the key's ttl. The heartbeat must be fresh and,
-/// if `own_term` is given, from that term.
+/// Returns the drone's last heartbeat if it can take a new backend: it has reported the backends that it
+/// runs, has room, is neither draining nor stopping, and supports the key's ttl. The heartbeat must be fresh
+/// and, if `own_term` is given, recorded in that Raft term.
 pub fn is_eligible(
     drone: &DroneRecord,
     now_ms: u64,

@@ -9,7 +9,6 @@ impl BackendRecord {
         self.state().status() == BackendStatus::Terminated
     }
 
-    /// Returns when the backend entered its current state.
     pub fn changed_at_ms(&self) -> u64 {
         self.history.last().map_or(0, |(at_ms, _)| *at_ms)
     }
@@ -47,7 +46,6 @@ impl BackendRecord {
         }
     }
 
-    /// Returns true if the backend's drone terminated it in order to shut down.
     pub fn was_stopped_with_its_drone(&self) -> bool {
         self.termination_asked.is_none()
             && matches!(self.state(), BackendState::Terminated { reason: Some(TerminationReason::Swept), .. })
@@ -72,7 +70,8 @@ impl BackendRecord {
         self.ended_by_itself() && !(self.start_succeeded() && self.exited_cleanly())
     }
 
-    /// Returns true if the backend exited or failed within [`CRASH_MS`], unless it finished an alarm's work.
+    /// Returns true if the backend exited or failed within [`CRASH_MS`]. An exit with 0 does not count if the
+    /// backend was started by an alarm or changed one.
     pub fn was_short_lived(&self) -> bool {
         self.ended_by_itself()
             && !self.is_finished_job()
@@ -105,8 +104,8 @@ impl BackendRecord {
         self.template.as_ref().map(|template| template.version)
     }
 
-    /// Returns true if anyone may rely on the backend's writes. A backend that only does an alarm's work
-    /// never becomes ready, so a clean exit or a change of the alarm counts too.
+    /// Returns true if anyone may rely on the backend's file writes: it was ready, exited with 0, or changed
+    /// its alarm. The last two count because a backend that only runs an alarm's job never becomes ready.
     pub(crate) fn may_have_served(&self) -> bool {
         self.was_ready() || self.exited_cleanly() || self.alarm_sequence.is_some()
     }

@@ -82,7 +82,7 @@ impl Launch {
         Self { options, is_typed: true, ..Self::with_fields(executable.to_string(), fields) }
     }
 
-    /// Parses the JSON form of format levels 1 to 3. Keeps the text, which every replica must store as is.
+    /// Parses the JSON form of format levels 1 to 3. Keeps the text, so all replicas store the same bytes.
     pub fn from_json(json: String) -> Self {
         let fields = serde_json::from_str(&json).unwrap_or_default();
         Self::with_fields(json, fields)
@@ -112,7 +112,8 @@ impl Launch {
         self
     }
 
-    /// Copies `egress` from `other`. A change switches to the typed encoding, since JSON lacks the field.
+    /// Copies the `egress` option from `other`. If that changes it, the launch is then stored with typed
+    /// fields, because the older form, a JSON string, has no such option.
     #[must_use]
     pub fn with_egress_of(mut self, other: &Self) -> Self {
         self.is_typed |= self.options.egress != other.options.egress;

@@ -33,8 +33,8 @@ pub const CONNECTION_TOKEN_VALID_MS: u64 = HOUR_MS;
 pub const REVOCATION_KEEP_MS: u64 = 2 * CONNECTION_TOKEN_VALID_MS;
 /// Maximum number of users with revoked tokens per backend.
 pub const REVOKED_USERS_MAX: usize = 1000;
-/// The minimum idle timeout of a backend on a Plane drone, which sees no connections. Proxies report a
-/// backend in use every 7 s, so it ends only after two missed reports.
+/// The minimum idle timeout of a backend on a Plane drone. Such a drone sees no connections, so proxies
+/// report every 7 s that the backend is in use. With this minimum, it ends only after two missed reports.
 pub const KEEP_ALIVE_COVERS_MS: u64 = 15_000;
 /// How long a soft termination is delayed, so that proxies first stop routing key URLs to the backend.
 pub const DRAIN_REQUESTS_MS: u64 = 200;

@@ -4,7 +4,8 @@
 //! reserved while any backend's record has it, and for [`SUPPLIED_ID_KEEP_MS`] afterwards. Its row is in the
 //! table of supplied backend ids, and shares that table's limit, expiry and sweep.
 //!
-//! Format level 1 has neither index. Raising the level to 2 begins a *backfill*, which sweeps continue.
+//! Format level 1 has neither index. Raising the level to 2 indexes a first batch of the existing backends,
+//! and each later sweep indexes another (the *backfill*).
 
 use super::commands::Spawn;
 use super::limits::{SUPPLIED_ID_KEEP_MS, SUPPLIED_IDS_MAX};
@@ -76,7 +77,7 @@ pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecor
     if cx.format_level < FORMAT_LEVEL_TENANTS {
         return Ok(());
     }
-    // Index a backend that the backfill has not reached yet, so that its subdomain gets reserved too.
+    // A backend from format level 1 may not be indexed yet. Index it first, to reserve its subdomain.
     if backend.access.subdomain.is_some() {
         index_unless_indexed(cx, id, backend)?;
     }

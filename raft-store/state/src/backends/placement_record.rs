@@ -33,7 +33,6 @@ impl fmt::Display for Workload {
     }
 }
 
-/// The placement inputs and the key's failure history at the time a backend was scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct StartRecord {
     pub workload: Workload,
@@ -53,7 +52,8 @@ pub struct StartRecord {
     /// How many consecutive earlier backends of this version [were
     /// short-lived](crate::backends::BackendRecord::was_short_lived).
     pub crashes: u32,
-    /// The backend tries a new template version on a healthy key, so a failure counts against the version.
+    /// The backend runs a template version that is being tested in a rollout, and its key was not already
+    /// failing. A failure of this backend therefore counts against the version.
     pub is_evidence: bool,
     pub files: Option<FilesConfig>,
     pub cause: StartCause,
