@@ -33,7 +33,6 @@ pub const BACKUPS_MAX: usize = 2;
 const FRAMES_QUEUED_MAX: usize = 8;
 /// A backup is aborted if its reader consumes nothing for this long.
 const STALL: Duration = Duration::from_secs(20);
-/// The timeout for a whole backup.
 const BACKUP_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
@@ -99,7 +98,6 @@ pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Optio
     })?
 }
 
-/// The sending end of a backup's channel, with the backup's deadline.
 struct Sink {
     sender: mpsc::Sender<io::Result<Bytes>>,
     runtime: tokio::runtime::Handle,

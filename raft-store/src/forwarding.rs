@@ -25,12 +25,12 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// The timeout for acquiring a released lock for its next waiter. The release's own timeout may be used up.
+/// The timeout of the entry that gives a released lock to its next waiter. It is separate from the timeout of
+/// the release request, which may have run out by then.
 const NEXT_CLAIM_DEADLINE: Duration = Duration::from_secs(5);
 /// The backoff between attempts to reach a leader. A leader change refuses requests for a few milliseconds.
 const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
 
-/// The state of a retry loop that waits for a leader until a deadline.
 pub struct LeaderSearch {
     leader: watch::Receiver<Option<LeaderInfo>>,
     until: Instant,
@@ -56,8 +56,8 @@ impl LeaderSearch {
     }
 }
 
-/// Refuses an acquisition if the replicas' checksums differ, even before the state records that. The format
-/// level that a command needs is not checked here, because a lagging replica may not know the current level.
+/// Refuses a command that acquires a key if the replicas' checksums differ, even before the state records
+/// that. Does not refuse a command that needs a higher format level, since this replica's level may be stale.
 pub fn early_refusal(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
     command.acquires().then(|| refused(replica, refusal))
@@ -119,8 +119,8 @@ pub async fn propose_at(
     }
 }
 
-/// Resolves when another member leads and `leader` has gone silent or timed out. After a hand-over the old
-/// leader is still reachable, so it gets time to respond.
+/// Resolves once another member leads, and the old `leader` has gone silent or the response timeout has
+/// passed. The extra wait lets a leader that handed over, and is still reachable, answer pending requests.
 async fn until_leader_lost(election: &Election, leader: u64) {
     let mut outlook = election.outlook();
     // The wait cannot fail, since the channel's sender lives as long as `election`.
@@ -172,7 +172,7 @@ fn next_waiter_claim(replica: &Replica, command: &Command) -> Option<Queued> {
     };
     proposed.send(ProposedClaim { at: Instant::now(), answer: answer.boxed() }).ok()?;
     let entry = Proposed::new(replica.encode(&proposal), replica.stamper.clone(), None);
-    // This entry needs no slot in the in-flight limit: each release holds a slot, and adds at most one entry.
+    // Bypass the limit on proposals in flight. The release counts towards it, and adds only this one entry.
     Some((entry, Responder { result, until_commit: None, _slot: None }))
 }
 

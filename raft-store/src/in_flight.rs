@@ -26,11 +26,11 @@ pub struct InFlight {
     /// Limits, per lane, the bytes forwarded to the leader, so that one lane cannot flood their connection.
     forwarded: Budget,
     own_requests: Pace,
-    /// Throttles proposals forwarded by peers, which also cause work for this leader's connections to drones.
+    /// Limits the rate of proposals that peers forward. Like local ones, they create work for this leader's
+    /// connections to drones.
     requests_of_peers: Pace,
 }
 
-/// The number and size of a replica's pending proposals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InFlightNow {
     pub proposals: usize,
@@ -108,9 +108,9 @@ pub async fn replaced(mut leader: Leader, id: u64) {
     let _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != id)).await;
 }
 
-/// Runs a forwarded request to completion. Holds its slot even if the caller is cancelled, since the leader
-/// still has the proposal. Frees the slot early once that leader is `replaced`, so that requests to a silent
-/// leader do not block those to the next.
+/// Runs a request that is forwarded to the leader. Keeps `slot`, its share of the limit on forwarded bytes,
+/// even if the caller is cancelled, since the leader still has the proposal. Frees the slot early if that
+/// leader is `replaced`, so that requests to a silent leader do not block requests to the next one.
 pub async fn forward<T: Send + 'static>(
     slot: Slot,
     replaced: impl Future<Output = ()> + Send + 'static,

@@ -113,7 +113,7 @@ pub async fn accept_if_leader(replica: &Replica, index: u64, value: u64) -> Resu
         write(replica, ChangeMembers::RemoveVoters(wrong.clone()), *effective.log_id()).await?;
     }
     if !split.values.iter().any(|(_, seen)| *seen == value) {
-        // Record `value` in the replicated state first: `AcceptChecksum` refuses an unrecorded checksum.
+        // `AcceptChecksum` accepts only a value that the state lists as a member's checksum, so add it first.
         decide(replica, Command::ChecksumSplit { index, values: values.clone() }).await?;
     }
     let changed = decide(replica, Command::AcceptChecksum { index, value }).await?;

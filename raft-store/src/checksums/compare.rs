@@ -49,7 +49,6 @@ const MARK_DEADLINE: Duration = Duration::from_secs(5);
 /// The timeout for committing the record that checksums differ. The leader retries at its next poll.
 const RECORD_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The checksums and the membership, as read from the local state.
 pub(super) struct State {
     own: Published,
     pub(super) record: ChecksumsRecord,
@@ -97,7 +96,6 @@ impl State {
     }
 }
 
-/// The state that the comparison task keeps between polls.
 #[derive(Default)]
 struct Watch {
     /// The time of the last exchange, and this replica's newest checksum index at that time.
@@ -108,7 +106,6 @@ struct Watch {
     said: Option<ChecksumState>,
 }
 
-/// The verdict that this replica must stop permanently.
 struct Stop {
     why: String,
     /// Voters with the correct state, to which leadership should be handed.
@@ -235,8 +232,8 @@ async fn ask_all(replica: &Replica, state: &State) {
     }
 }
 
-/// Updates, persists and returns the local note that replicas' checksums differ, with no majority. With the
-/// note, this replica refuses to acquire keys even after a restart, and even if no leader recorded the split.
+/// Updates, persists and returns this replica's record that checksums differ and none has a majority. The
+/// record makes it refuse acquisitions even after a restart, and even if no leader has put that in the log.
 async fn persist_split(
     replica: &Replica,
     note: Option<Note>,

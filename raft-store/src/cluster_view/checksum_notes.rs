@@ -9,19 +9,17 @@ use std::path::Path;
 
 /// The marker file of a permanently stopped replica. It contains the reason.
 const STOPPED: &str = "STOPPED-FOR-GOOD";
-/// The file in which a replica persists its [`Note`] that checksums differ.
 const NOTE: &str = "CHECKSUMS-DIFFER";
 
 /// A replica's local record that the members' checksums differ and none has a majority.
 pub type Note = ChecksumSplit;
 
-/// Returns the reason if the replica in `dir` was stopped permanently. Any content counts as a marker.
+/// Returns the reason if the replica in `dir` was stopped permanently. Even an empty marker file counts.
 pub fn stopped(dir: &Path) -> io::Result<Option<String>> {
     let why = if_there(std::fs::read(dir.join(STOPPED)))?;
     Ok(why.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()))
 }
 
-/// Durably writes the marker that keeps the replica in `dir` stopped.
 pub fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
     let mark = dir.join(STOPPED);
     // On a full disk, fall back to an empty marker file, which may still fit.
@@ -30,7 +28,6 @@ pub fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
     })
 }
 
-/// Reads the note that checksums differ, if there is one. Fails if it is corrupt.
 pub fn read_note(dir: &Path) -> io::Result<Option<Note>> {
     let path = dir.join(NOTE);
     let Some(bytes) = if_there(std::fs::read(&path))? else { return Ok(None) };

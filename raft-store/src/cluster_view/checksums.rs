@@ -106,8 +106,8 @@ impl Checksums {
         self.seen().split.is_some()
     }
 
-    /// Returns whether a snapshot that ends after log index `published` waits for a majority to confirm its
-    /// checksum. If so, an idle leader should append entries until the next checksum is computed.
+    /// Returns whether a snapshot is held back until a majority confirms a checksum after log index
+    /// `published`. Checksums are taken at fixed indexes, so an idle leader should then append entries.
     pub fn awaits_checksum_after(&self, published: u64) -> bool {
         self.awaited.load(Ordering::Acquire) > published
     }
@@ -119,7 +119,7 @@ impl Checksums {
 
     async fn confirm_within(&self, index: u64, timeout: Duration) -> Result<(), String> {
         let mut agreed = self.agreed.subscribe();
-        // Only a checksum at or after the snapshot's end covers all of it.
+        // Wait for agreement at or after `index`. An earlier checksum misses the snapshot's last entries.
         let confirmed = agreed.wait_for(|agreed| *agreed >= index);
         self.awaited.store(index, Ordering::Release);
         let confirmed = tokio::time::timeout(timeout, confirmed).await;

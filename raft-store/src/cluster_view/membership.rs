@@ -118,12 +118,11 @@ impl MembershipView {
         self.applied.borrow().used.contains(id)
     }
 
-    /// Returns whether this replica has applied the removal of member `id`.
     pub fn is_gone(&self, id: u64) -> bool {
         self.applied.borrow().is_gone(id)
     }
 
-    /// Resolves a grace period after member `id` is removed.
+    /// Waits until this replica has applied the removal of member `id`, and then for `REMOVAL_GRACE`.
     pub async fn until_gone(&self, id: u64) {
         let mut applied = self.applied.subscribe();
         // The wait cannot fail, because `self` owns the sender.

@@ -15,8 +15,8 @@ pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     match clock {
         _ if clock <= known || clock > TOKEN_MAX - 2 * INDEX_JUMP => jumped,
         _ if now_ms < backup_made_at_ms => jumped.max(clock),
-        // Use the clock, even if `jumped` is larger. A later restore also starts from the clock, and could
-        // repeat this log's indexes if they ran ahead of it.
+        // The clock looks right, so use it even if `known + INDEX_JUMP` is larger. If this log's indexes ran
+        // ahead of the clock, a later restore, which also starts from the clock, could repeat them.
         _ => clock,
     }
 }

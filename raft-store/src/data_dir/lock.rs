@@ -30,7 +30,7 @@ pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
         .map_err(storage("creating the data directory", dir))?;
     let is_nothing = |entry: fs::DirEntry| matches!(entry.file_name().to_str(), Some("LOCK" | "lost+found"));
     if fs::read_dir(dir).is_ok_and(|entries| entries.flatten().all(is_nothing)) {
-        // Ignore a failure: `lock_usable_dir` retries, and logs a warning.
+        // If this fails, `lock_usable_dir` tries again to make the directory private, and logs a warning.
         let _ = make_private(dir);
     }
     let path = dir.join("LOCK");

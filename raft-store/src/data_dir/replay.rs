@@ -16,7 +16,6 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// The result of applying a stopped replica's log in memory, up to the first entry that fails.
 pub struct Replayed<'a> {
     pub txn: Txn<'a>,
     /// The last entry that `txn` reflects.

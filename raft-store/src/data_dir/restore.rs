@@ -61,7 +61,7 @@ const NOTHING: [&str; 3] = ["LOCK", "lost+found", RESTORING];
 
 #[derive(Debug, Clone)]
 pub struct RestoreOptions {
-    /// The backup, or a data directory of format 0.
+    /// The backup file, or the data directory of a stopped controller of release 0.1 (format 0).
     pub file: PathBuf,
     /// The data directory to create. It must be missing or empty.
     pub data_dir: PathBuf,
@@ -96,7 +96,7 @@ pub struct Restored {
     pub access_tokens: Vec<String>,
     /// The number of always-running ("kept") keys, which get a backend once keys can be acquired again.
     pub kept_keys: u64,
-    /// The URLs at which the old cluster stored saved files. The new cluster must take these stores over.
+    /// The URLs of the stores with the old cluster's saved files. The new cluster must become their owner.
     pub files_stores: Vec<String>,
 }
 
@@ -176,7 +176,6 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// The parameters of the new cluster, derived from the backup and the options.
 struct Plan {
     /// The backup's bytes, if the source is a data directory rather than a file.
     in_memory: Option<Vec<u8>>,
@@ -233,7 +232,7 @@ impl Plan {
         })
     }
 
-    /// Writes the state. Returns the access tokens' names, the number of kept keys and the file stores' URLs.
+    /// Writes the state. Returns the access tokens' names, the count of always-running keys, and store URLs.
     fn write_state(
         &self,
         options: &RestoreOptions,
@@ -275,7 +274,7 @@ impl Plan {
     async fn write_log(&self, dir: &Path) -> io::Result<DiskIdentity> {
         let mut log = LogStore::open(&dir.join("log"), Arc::new(Stamper::default()), Box::new(|| Ok(())))?;
         log.name(&Naming { cluster_id: self.cluster_id.clone(), member_id: self.member_id, founding: None })?;
-        // Save an uncommitted vote, so that no one leads this term and elections begin with the next.
+        // Store a vote that no quorum has granted, so that nobody leads this term and elections use the next.
         let leader_id = LeaderId { term: self.at.leader_id.term, voted_for: self.member_id };
         log.save_vote(&Vote { leader_id, committed: false }).await?;
         log.purge(self.at).await?;
@@ -360,7 +359,8 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Keep the record of past backups, so that an empty backup target is seen as an unmounted disk.
+            // Keep the record of past backups. It lets the next backup refuse a target that is unexpectedly
+            // empty, which may be the mount point of an unmounted disk.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -446,8 +446,8 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // Remember which file store the drone used. When the new cluster takes that store over, it
-                // must wait for this drone's unsaved files.
+                // Remember which file store the drone used. Before the new cluster becomes that store's
+                // owner, it must wait for the files that this drone has not saved yet.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;
                 if let Some(store) = store {
@@ -460,7 +460,7 @@ impl<'a> Carry<'a> {
                 // Backdate the registration, so that the drone can rejoin under its old name without waiting.
                 drone.registered_at_ms = self.now_ms.saturating_sub(NAME_HELD_MS);
                 drone.session.is_listed = false;
-                // Record the backup's time as the last contact, so that a drone that never rejoins is swept.
+                // Use the backup's time (`now_ms`) as last contact, so a drone that never rejoins is swept.
                 drone.heard_indexed_at_ms = Some(self.now_ms);
                 kept.push((Table::DronesHeard, row_keys::timed(self.now_ms, &key), Vec::new()));
                 kept.push((table, key, self.encode(&drone)));

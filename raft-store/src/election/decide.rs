@@ -17,7 +17,7 @@ const SLOW_FACTOR: u32 = 4;
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
 /// How long an ex-leader that was slow only under load is not chosen as a faster replacement for the leader.
 const SLOW_LEADER_COOLDOWN: Duration = Duration::from_secs(3_600);
-/// Caps the factor by which failed elections multiply the election timeout, which allows for slow disks.
+/// Failed elections lengthen the wait for the next result, to allow for slow disks. This caps the factor.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// The cooldown after a failed hand-over, in multiples of [`Timing::steady`]. Each attempt pauses writes.
 const HAND_OVER_COOLDOWN: u32 = 10;
@@ -54,7 +54,8 @@ impl Voters {
         self.round_trip_over(me, links, |link| !link.is_narrow)
     }
 
-    /// Removes the links that pass only small messages, unless no voter reaches a quorum without them.
+    /// Returns `links` without the narrow ones, which pass only small messages. Keeps all links if no voter
+    /// has a fast connection to a quorum without narrow links.
     pub fn usable(&self, me: u64, mut links: Links) -> Links {
         let others = links.iter().map(|(id, link)| (*id, link.pulse.quorum));
         let mut quorums = others.chain([(me, self.wide_round_trip(me, &links))]);
@@ -115,7 +116,8 @@ pub struct Decider {
     electing_until: Duration,
     /// This member does not stand for election before this time, after a lost election or a process pause.
     cooldown_until: Duration,
-    /// A counter that changes whenever commits progress, and when it last changed. `None` if no entry waits.
+    /// A value that changes whenever the commit index advances or a follower catches up towards it, and when
+    /// it last changed. `None` unless this leader is waiting for entries to commit.
     progress: Option<(u64, Duration)>,
     /// When this member became able to win an election, or `None` if it cannot win one.
     electable: Option<Duration>,
@@ -123,8 +125,8 @@ pub struct Decider {
     outranked: Option<(Duration, u64)>,
     /// The term and the start time of this member's last hand-over.
     handed_over: Option<(u64, Duration)>,
-    /// When this member gave up leading because it was slow, and its quorum latency then. Cleared if it is
-    /// still slow as a follower.
+    /// When this member handed over leadership because it was slow, and its round trip to a quorum then.
+    /// Cleared if it stays slow as a follower, since the load of leading was then not the cause.
     was_slow: Option<(Duration, Duration)>,
 }
 
@@ -182,8 +184,8 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        // Choose the round trip from which the commit timeout is computed. Use another voter's if that is far
-        // shorter, because a slow leader's own round trip is inflated by its queued entries.
+        // Choose the round trip to a quorum on which the timeout for stalled commits is based. A slow
+        // leader's queued entries inflate its own, so use another voter's round trip if that is far shorter.
         let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
         let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
         let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
@@ -222,8 +224,8 @@ impl Decider {
         Decision { pulse, leader, action }
     }
 
-    /// Returns when the current term was first seen. After a new term or a restart, also delays this member's
-    /// candidacy, so that a leader has time to appear.
+    /// Tracks the Raft term, and returns when this member first saw the current one. If the term is new or
+    /// the process has just started, delays standing for election, so that a leader has time to appear.
     fn note_term(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         match self.term {
             Some((term, began)) if term == own.term => return began,
@@ -274,7 +276,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // Wait for a peer that still has a leader: it may soon stand for election with a longer log.
+                // Give a peer that still sees a leader time to lose it too: its log may be the longer one.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }
@@ -317,8 +319,8 @@ impl Decider {
         Some(Action::HandOver { to, is_faster })
     }
 
-    /// Returns whether this member was slow only while it led. If so, being faster does not make it the
-    /// target of a hand-over: load slows down whichever member leads, so leadership would rotate forever.
+    /// Returns whether this member gave up leading for being slow, but is fast as a follower. Its speed then
+    /// does not win it leadership back, because load slows any leader, and leadership would rotate forever.
     fn was_slow(&mut self, now: Duration, quorum: Option<Duration>) -> bool {
         let steady = self.timing.steady();
         self.was_slow.take_if(|(at, slow)| {

@@ -13,7 +13,7 @@ const RTT_SAMPLES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
-    /// The larger of the two ends' median round-trip times, since an end that is short of CPU measures low.
+    /// The larger of the medians that the two members measure, since one short of CPU measures too low.
     pub round_trip: Duration,
     /// The larger of `round_trip` and the last measurement, because the median lags behind a change.
     pub latest: Duration,
@@ -53,7 +53,7 @@ impl Peer {
 pub struct Peers {
     timing: Timing,
     peers: BTreeMap<u64, Peer>,
-    /// The members that bandwidth probes do not reach in time. A member stays here if it goes silent.
+    /// The members whose link was found to pass only small messages. Going silent does not remove a member.
     narrow: BTreeSet<u64>,
 }
 

@@ -37,8 +37,9 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Records a small probe's duration, and returns whether to send a large one. `round_trip` is that of the
-    /// pulses. `needs_narrow` is true if this member reaches a quorum only over narrow links.
+    /// Records that a small test message (probe) `took` this long, and returns whether to send a large one.
+    /// `round_trip` is measured with status messages. `needs_narrow` is true if this member reaches a quorum
+    /// only over links that pass only small messages.
     pub fn small_arrived(
         &mut self,
         now: Duration,

@@ -36,8 +36,8 @@ pub struct Pulse {
     pub stable_index: u64,
     /// The members that the sender hears, each with its median round trip if measured, or `NARROW`.
     pub hears: Vec<(u64, Option<Duration>)>,
-    /// The round-trip time within which the sender reaches a quorum, or `None` if it reaches none. If that
-    /// quorum depends on links that pass only small messages, this is the response timeout instead.
+    /// The round-trip time within which the sender reaches a quorum, or `None` if it reaches none. A sender
+    /// that needs links that pass only small messages reports its response timeout, so it ranks as slow.
     pub quorum: Option<Duration>,
     /// The number of voters that have a fast link both to the sender and to a quorum. More is better.
     pub reach: usize,

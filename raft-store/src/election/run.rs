@@ -168,7 +168,7 @@ fn reset_backoffs(elector: &impl Elector, links: &Links, linked: &mut Vec<(u64, 
     let now = links.iter().map(|(member, link)| (*member, link.pulse.number.0));
     let earlier = std::mem::replace(linked, now.collect());
     for (member, _) in linked.iter().filter(|link| !earlier.contains(link)) {
-        // If openraft's queue is full, the backoff simply expires by itself.
+        // If openraft's queue is full, the reset is lost, and replication resumes when the backoff ends.
         let _ = elector.raft().trigger().reset_backoff([*member]).now_or_never();
     }
 }
@@ -238,19 +238,20 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     if !prober.small_arrived(election.now(), took, round_trip, needs_narrow) {
         return None;
     }
-    // Measure the round trip again, since the stored median lags. Do it before the large probe inflates it.
+    // Measure a fresh round trip, since the stored median lags. Do it before the large probe loads the link.
     let round_trip = pulse_round_trip().await?;
     let is_in_time = tokio::select! {
         biased;
         took = elector.probe(member, LARGE_BYTES) => took.map(|_| true)?,
-        // Count the probe as late even if the member went silent: the probe may have clogged the link.
+        // The probe is late even if the member became unreachable, since the probe may have clogged the link.
         _ = wait_running(elector, member, within + round_trip * LARGE_TRIPS) => false,
     };
     prober.large_ended(election.now(), is_in_time, round_trip);
     (!is_in_time).then_some("its link has too little bandwidth, or loses many packets")
 }
 
-/// Sleeps for `time`, not counting process pauses. Returns whether `member` stayed reachable throughout.
+/// Sleeps for `time` in short steps, so that time during which this process is suspended hardly counts.
+/// Returns whether `member` stayed reachable throughout.
 async fn wait_running<E: Elector>(elector: &E, member: u64, time: Duration) -> bool {
     let (election, mut was_linked) = (elector.election(), true);
     let step = election.timing.interval();

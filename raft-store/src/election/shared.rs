@@ -87,8 +87,8 @@ impl Election {
         self.peers().links(self.me, self.now())
     }
 
-    /// Returns the last status message (pulse) of `member`, unless it is from a term after `term`. That limit
-    /// ensures that the leader of `term` has every entry that the message reports as committed.
+    /// Returns the last status message (pulse) of `member`, or `None` if it is from a term after `term`. Such
+    /// a message could report committed entries that the leader of `term` does not have.
     pub fn pulse_of(&self, member: u64, term: u64) -> Option<Pulse> {
         self.peers()
             .pulses()
@@ -110,7 +110,7 @@ impl Election {
         self.outlook.borrow().leader
     }
 
-    /// Returns whether this member has no leader, and so ignores the last leader's lease when it votes.
+    /// Returns whether this member has no leader. It then votes even before its last leader's lease ends.
     pub fn is_free(&self) -> bool {
         self.outlook.borrow().role == Role::Free
     }

@@ -25,8 +25,8 @@ impl Timing {
         self.0.min(Duration::from_secs(1))
     }
 
-    /// Returns how long a peer may be silent until it counts as down. Latency needs no allowance, since
-    /// status messages are sent without waiting for replies.
+    /// Returns how long a peer may be silent until it counts as down. This does not depend on latency: a peer
+    /// sends status messages without waiting for replies, so they arrive just as often on a slow link.
     pub fn silence(self) -> Duration {
         self.0 * 9 / 5
     }

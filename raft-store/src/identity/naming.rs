@@ -5,8 +5,9 @@
 //!                                      (identity)              (cluster id, member id)
 //! ```
 //!
-//! The identity is in the log's database with the vote and the entries, so all are lost together. A process
-//! that starts on an emptied disk waits for a new id, and owes nothing that the old id acknowledged.
+//! `Bind` is the peer request that assigns the ids. The identity is in the log's database with the vote and
+//! the entries, so all are lost together. A process that starts on an emptied disk waits for a new member id,
+//! so the cluster does not expect it to have the vote and the entries that the old id acknowledged.
 
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
@@ -104,7 +105,6 @@ impl Starts {
         Start { number: self.count, random: self.recent.last().copied().unwrap_or(0) }
     }
 
-    /// Validates a peer's history of process starts.
     pub fn are_plausible(&self) -> bool {
         let known = self.recent.len() as u64;
         (1..=STARTS_KEPT as u64).contains(&known) && known == self.count.min(STARTS_KEPT as u64)
@@ -164,7 +164,7 @@ impl Naming {
     }
 
     /// Validates a cluster id and member id that another process has sent. Rejects them if they make this
-    /// process the coordinator of `cluster init`, because a coordinator is never appointed by another.
+    /// process the coordinator of `cluster init`, since only the process that received the command can be.
     pub fn is_plausible(&self) -> bool {
         let named = (1..=CLUSTER_ID_BYTES_MAX).contains(&self.cluster_id.len())
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);
@@ -207,7 +207,8 @@ pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     })
 }
 
-/// Returns `members` with `max_ttl_ms` as an extra element, because the handshake format cannot gain a field.
+/// Returns `members` with the longest allowed ttl, if any, appended as `max-ttl=<N>ms`. The ttl travels in
+/// this list because the handshake between peers cannot gain a field.
 pub fn with_max_ttl(members: &[String], max_ttl_ms: Option<u64>) -> Vec<String> {
     members.iter().cloned().chain(max_ttl_ms.map(|ms| format!("{MAX_TTL_ENTRY}{ms}ms"))).collect()
 }

@@ -207,8 +207,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 tail.last = Some(log_id);
             }
             if tail.last == tail.purged {
-                // The log is now empty, so forget its last timestamp, which may be from an uncommitted entry.
-                // Cluster time then continues from the applied state.
+                // The log is now empty, so forget the cluster time stamped on its last entry, which may have
+                // been uncommitted. Cluster time then continues from the applied state.
                 self.shared.stamper.set_last_in_log(0);
             }
             continues

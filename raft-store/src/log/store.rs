@@ -119,8 +119,9 @@ impl LogStore {
         self.shared.naming.lock().clone()
     }
 
-    /// Durably assigns a cluster id and member id unless the disk has them, and returns those in effect. Only
-    /// the coordinator of `cluster init` may update its `naming`, to complete it. Blocks on the disk.
+    /// Durably assigns a cluster id and member id unless the disk has them, and returns those in effect. The
+    /// one update allowed is that the coordinator of `cluster init` adds the members' disk identities. Blocks
+    /// on the disk.
     pub fn name(&self, naming: &Naming) -> io::Result<Naming> {
         may_wait_for_disk();
         let mut held = self.shared.naming.lock();
@@ -250,8 +251,8 @@ impl LogStore {
             return Ok(from_memory);
         }
         let this = self.clone();
-        // Take the lock that blocks log truncation during the read. If a truncation is already running, read
-        // without the lock: only committed entries, which are never truncated, are read at that time.
+        // Keep the log from being truncated during the read. If a truncation is already running, read without
+        // the lock: only committed entries are read at that time, and those are never truncated.
         let guard = self.shared.truncation.clone().try_read_owned();
         let reading = run_blocking(move || {
             let _guard = guard;
@@ -273,7 +274,8 @@ impl LogStore {
         let mut bytes = 0;
         let mut expected = None;
         let rows = self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward));
-        // Read the purge point after creating the iterator, so that every entry it lacks counts as purged.
+        // Read the purge point only after creating the iterator. Then any entry that a concurrent purge has
+        // removed from the iterator's view is below `first`, and is not mistaken for a hole.
         let first = self.shared.tail().first_unpurged(start);
         for row in rows {
             let (key, value) = row.map_err(io_error)?;
