@@ -55,7 +55,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns the last backend of a free key with its id, if it failed to start.
     fn failed_start(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
-        // Filter for a failed start: from format level 3 on, `FailedStarts` also lists backends that worked.
+        // Despite its name, the table `FailedStarts` also has successful backends from format level 3 on.
         Ok(recorded_last_backend(self, key)?.filter(|(_, last)| last.failed_to_start()))
     }
 

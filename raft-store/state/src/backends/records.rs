@@ -36,12 +36,11 @@ pub enum Presence {
     /// unless the drone reports that the backend is alive after all.
     Doubtful,
     /// The backend is given up: its key is not renewed, connects wait until the key is free, and the backend
-    /// is killed if its drone reports it alive. Either the drone did not list it and the spawn is not resent,
-    /// or it has ended but a Plane drone may start it again.
+    /// is killed if its drone reports it alive. This happens if a reconnected drone does not have the backend
+    /// and the spawn cannot be resent, or if the backend has ended but a Plane drone may start it again.
     Leaving,
 }
 
-/// `backends/{id}`: a live or recently terminated backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendRecord {
     pub key: KeyConfig,
@@ -139,8 +138,8 @@ impl BackendRecord {
     /// Returns true if the output that the drone stores under this backend's id cannot be another backend's.
     ///
     /// A drone keeps output for longer than the controllers remember a generated id, so a caller could supply
-    /// the id of another tenant's backend. A drone refuses to start a backend whose id already has a
-    /// directory or container, so a successful start proves that the id was unused.
+    /// the id of another tenant's backend. A supplied id is therefore trusted only once the backend has
+    /// started: a drone refuses to start one whose id already has a directory or container.
     pub fn owns_output(&self) -> bool {
         !self.id_supplied
             || self.last_address().is_some()
@@ -165,8 +164,8 @@ impl BackendRecord {
             )
     }
 
-    /// Returns when the backend reaches a time limit or its delayed soft termination, unless it has neither
-    /// or is already ending. An idle termination can be cancelled, so it does not count as ending.
+    /// Returns when to terminate the backend: at a time limit, or when a delayed soft termination is due.
+    /// `None` if it has neither or is already ending. An idle termination can be cancelled, and is ignored.
     pub fn ends_at_ms(&self) -> Option<u64> {
         if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
@@ -249,7 +248,6 @@ impl BackendRecord {
         }
     }
 
-    /// Returns true if the backend's termination has been requested or has begun.
     pub fn is_ending(&self) -> bool {
         self.termination_asked.is_some() || self.state().status() >= BackendStatus::Terminating
     }
@@ -260,7 +258,6 @@ impl BackendRecord {
     }
 }
 
-/// The revocation of one user's connection tokens for a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Revocation {
     pub user: String,
@@ -311,7 +308,6 @@ pub struct BackendTemplate {
     pub drains_until_ms: Option<u64>,
 }
 
-/// Returns a key's back-off: the minimum doubled `doublings` times, up to the maximum.
 pub(crate) fn back_off_ms(doublings: u32) -> u64 {
     Backoff::from_ms(BACK_OFF_MS_MIN, BACK_OFF_MS_MAX).pause(doublings).as_millis() as u64
 }

@@ -17,7 +17,6 @@ pub(crate) fn backend_changed(cx: &mut Context, backend_id: &str) {
     wake(cx, Wakeup::Backend { backend_id: backend_id.to_owned() });
 }
 
-/// Writes a backend, and updates its entry in `backend_ends`.
 pub(crate) fn put_backend(cx: &mut Context, id: &str, record: &mut BackendRecord) {
     index_backend_end(cx, id, record);
     cx.put(Table::Backends, id, record);

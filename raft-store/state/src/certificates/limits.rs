@@ -10,8 +10,8 @@ pub const FAILED_ORDERS_PER_HOUR_MAX: usize = 5;
 pub const CERTIFICATES_PER_WEEK_MAX: usize = 5;
 /// Maximum certificate orders per namespace and clock hour, so that none uses up the ACME account's limit.
 pub const NAMESPACE_ORDERS_PER_HOUR_MAX: u64 = 50;
-/// Maximum first certificates per namespace and fixed week, for names below the cluster's domain. Let's
-/// Encrypt issues 50 per domain in any seven days, which can span two such weeks.
+/// Maximum first certificates per namespace and fixed week, for names below the cluster's domain. Twice this
+/// must stay below Let's Encrypt's 50 per domain in any seven days, which can span two fixed weeks.
 pub const NAMESPACE_SUBDOMAINS_PER_WEEK_MAX: u64 = 20;
 /// The longest interval between two checks of a certificate's record.
 pub const TLS_WAIT_MS_MAX: u64 = WEEK_MS;
@@ -19,7 +19,6 @@ pub const TLS_WAIT_MS_MAX: u64 = WEEK_MS;
 pub const TLS_REVIEW_HOSTS_MAX: usize = 256;
 /// Maximum number of names in an operator's certificate, and of the cluster's own names.
 pub const CERTIFICATE_NAMES_MAX: usize = 100;
-/// Maximum number of names that have an operator's certificate.
 pub const OWN_CERTIFICATE_NAMES_MAX: u64 = 20_000;
 /// Maximum size of a certificate chain, a pending order or an ACME account.
 pub const PEM_BYTES_MAX: usize = 32 * 1024;

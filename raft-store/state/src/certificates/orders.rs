@@ -124,7 +124,7 @@ impl OrderProgress {
     fn wait_for(&mut self, limit: ReachedLimit, controller: u64) {
         self.lease = None;
         self.next_at_ms = limit.until_ms;
-        // Record the rate limit as the failure, unless that would hide a more useful refusal by the CA.
+        // Show the rate limit as the last failure, unless that is a refusal by the CA, which says more.
         if self.failure.as_ref().is_none_or(|failure| !failure.kind.is_refusal()) {
             self.failure =
                 Some(OrderFailure { kind: FailureKind::Limited, reason: limit.reason, controller });
@@ -190,7 +190,8 @@ pub(super) fn order_step(cx: &mut Context, name: &str, id: u64, step: &OrderStep
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
         OrderStep::Failed { kind, ref reason, not_before_ms } => {
-            // Refund the rate limits if the order failed before it was stored: the CA never validated it.
+            // An order is stored before the CA validates it. If it failed earlier, and the CA did not refuse
+            // it, stop counting it against the rate limits.
             let is_stored = record.progress.order.is_some();
             if !kind.is_refusal() && lease.has_begun && !is_stored {
                 record.progress.attempts.pop();

@@ -115,7 +115,6 @@ pub struct OrderProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct OrderLease {
     pub id: u64,
-    /// The member id of the lease holder.
     pub controller: u64,
     /// Whether an order was begun under this lease, and so counted against the rate limits.
     pub has_begun: bool,
@@ -125,7 +124,6 @@ pub struct OrderLease {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PendingOrder {
     pub url: String,
-    /// The certificate's private key, in PEM.
     pub key: SecretText,
     /// The answer to a DNS-01 challenge.
     pub txt_value: Option<String>,
@@ -135,7 +133,6 @@ pub struct PendingOrder {
 pub struct OrderFailure {
     pub kind: FailureKind,
     pub reason: String,
-    /// The member id of the controller that made the attempt.
     pub controller: u64,
 }
 

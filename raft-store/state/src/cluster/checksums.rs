@@ -13,7 +13,6 @@ pub type Published = BTreeMap<u64, u64>;
 /// The checksums that one replica has collected, and the membership to judge them by.
 #[derive(Debug, Clone, Copy)]
 pub struct ChecksumReports<'a> {
-    /// This replica's member id.
     pub me: u64,
     /// The applied voter set, or two sets during a joint membership, which both need a majority.
     pub voters: &'a [BTreeSet<u64>],
@@ -123,7 +122,7 @@ fn judge(
 }
 
 /// Ranks the log indexes whose checksums differ; the operator is shown the highest. `Split` ranks above
-/// `Undecided`. Ties go to the index with more trailing zero bits, whose checksum is retained longer.
+/// `Undecided`. Ties go to the multiple of the higher power of two, as replicas keep its checksum longer.
 fn weight(contested: &Verdict) -> (bool, u32, u64) {
     match contested {
         Verdict::Split { index, .. } => (true, index.trailing_zeros(), *index),

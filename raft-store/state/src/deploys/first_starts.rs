@@ -1,6 +1,6 @@
 //! Judges a key's first start with a new template version, and lets an operator retry that start.
 //!
-//! After two failures, the key returns to the version that it last served with. If that version fails too, a
+//! After two failures, the key returns to the last version that worked for it. If that version fails too, a
 //! machine or the key's data is at fault, and the key tries the new version again.
 
 use super::strikes::strikes_for;
@@ -34,7 +34,7 @@ pub(crate) fn judge_first_start(
     }
     if backend.may_have_served() {
         let Some(record) = opened else { return Ok(()) };
-        // Record the template version now, in case the files were opened at a format level that did not.
+        // Record which template version uses the files: at older format levels, opening them did not.
         begin_period(cx, key, from, &record)?;
         return change_key_versions(cx, key, note_served);
     }
@@ -50,8 +50,8 @@ pub(crate) fn judge_first_start(
     if !is_current || !has_undo || cx.view().lacked_files(backend, &drone)? {
         return Ok(());
     }
-    // Count the failure against the new version even on a faulty drone. If the drone is the cause, the old
-    // version then fails too, and the new one is tried again.
+    // Count the failure against the new version even on a faulty drone. If the drone is the cause, the key
+    // will fail with its old version too, which resets the count, so it tries the new version again.
     let strikes = strikes_for(cx, backend, &drone).max(1);
     let add = |versions: &mut KeyVersions| {
         versions.setback.take_if(|setback| setback.version != from.version || setback.strikes == 0);
@@ -86,7 +86,7 @@ fn doubt_setback(versions: &mut KeyVersions) {
     }
 }
 
-/// Lets a key that is pinned to an earlier or later template version try the current one.
+/// Lets a key that has stayed on another version of its template try the current one, even if that is older.
 pub(crate) fn unpin_key(cx: &mut Context, name: &str, key: &KeyConfig) -> CommandResult<Changed> {
     let current = cx.view().usable_template(&key.namespace, name)?;
     let served = cx.view().key_versions_of(key, name)?.and_then(|versions| versions.served());

@@ -4,7 +4,7 @@ use crate::starts::Need;
 use crate::templates::STRIKES_PER_FAILURE;
 
 /// Returns how much a backend's failure counts against its template version: 0 if its drone reports a
-/// problem, 1 if the drone is otherwise suspect, and else [`STRIKES_PER_FAILURE`].
+/// problem, 1 if placement knows of one (such as low disk or memory), and else [`STRIKES_PER_FAILURE`].
 pub(super) fn strikes_for(cx: &Context, backend: &BackendRecord, drone: &DroneRecord) -> u32 {
     let scheduling = drone.scheduling();
     let condition = &scheduling.condition;

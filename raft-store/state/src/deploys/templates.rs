@@ -9,7 +9,8 @@ use crate::templates::{
 };
 use holdfast_tables::{Table, count_down};
 
-/// Stores a template's new current version. `stands_for` is the version that an automatic rollback copies.
+/// Stores a template's new current version. If an automatic rollback made it as a copy of an earlier version,
+/// `stands_for` is that version.
 pub(crate) fn put_template(
     cx: &mut Context,
     name: &str,

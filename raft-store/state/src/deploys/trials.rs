@@ -49,7 +49,8 @@ pub(crate) fn end_trial(
     Ok(Changed(true))
 }
 
-/// Releases or fails the version on trial, if the backend that has just terminated was trying it.
+/// If the terminated `backend` was the canary of a new template version, releases that version, fails it, or
+/// leaves it for another backend to test.
 pub(crate) fn judge_trial(
     cx: &mut Context,
     id: &str,
@@ -61,13 +62,13 @@ pub(crate) fn judge_trial(
     else {
         return Ok(());
     };
-    // Any exit is a failure if the key is kept running. Other backends may exit when their work is done.
+    // If the key must always be running, any exit is a failure. Otherwise a backend may exit when it is done.
     let has_failed = backend.has_failed() || (backend.ended_by_itself() && is_kept(cx, &backend.key)?);
-    // Pass the trial if the backend reached its lifetime limit, unless an operator or the loss of its drone
-    // ended it. On a lost drone, it may have died before the limit.
+    // The new version passes if the backend ran until its lifetime limit, unless an operator or the loss of
+    // its drone ended it. On a lost drone, it may have died before the limit.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
-    // A clean exit passes the trial only if none of the template's keys is meant to run permanently.
+    // A clean exit proves the new version only if none of the template's keys must always be running.
     let is_done = backend.exited_cleanly() && cx.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
     if !has_failed && backend.start_succeeded() && (is_done || has_outlived) {
         return close_trial(cx, name, VersionState::Released);
@@ -75,8 +76,8 @@ pub(crate) fn judge_trial(
     if has_failed && start.is_evidence && !cx.view().lacked_files(backend, drone)? {
         trial.strikes += strikes_for(cx, backend, drone);
     }
-    // Restrict the trial to this key. The failed version may have corrupted its files, and restoring them can
-    // fail, so no other key's files should be put at risk.
+    // Test the new version only on this key from now on. It may have corrupted this key's files, and
+    // restoring them can fail, so no other key's files should be put at risk.
     if cx.format_level >= FORMAT_LEVEL_UNDO
         && has_failed
         && start.is_evidence

@@ -7,7 +7,8 @@ use crate::templates::{TemplateVersion, Unproven, VersionReads, put_version};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 
-/// Marks a version released without a trial as working or failing, once its backend is ready or terminated.
+/// For a template version that became current without a canary test, records whether it works, once a backend
+/// of it is ready or has terminated.
 pub(crate) fn judge_unproven(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
     let from = backend.template.as_ref().filter(|_| cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS);
     let Some(from) = from else { return Ok(()) };

@@ -68,7 +68,6 @@ impl FromDrone {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegisterDrone {
     pub cluster: String,
-    /// The drone's name, unique within `cluster`.
     pub name: String,
     pub pool: String,
     /// Identifies one run of the drone's process. For a Plane drone, the controller makes one per session.
@@ -98,7 +97,6 @@ pub struct HeartbeatItem {
     pub drone_id: DroneId,
     /// The heartbeat is ignored if the drone has a newer session.
     pub session: String,
-    /// The drone's clock, in milliseconds.
     pub local_time_ms: i64,
     /// How much faster the drone's clock runs than its controller's, once measured. For display only.
     pub clock_error_ppm: Option<i32>,
@@ -148,7 +146,6 @@ impl Listed {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ActivityReport {
     pub backend_id: String,
-    /// The backend's fencing token, if the drone knows it.
     pub token: Option<FencingToken>,
     /// How long the backend has had no connection. `None` while it has one.
     pub idle_ms: Option<u64>,

@@ -14,10 +14,8 @@ pub const LOST_INCARNATIONS_MAX: usize = 100;
 pub const LOST_DRONES_MAX: usize = 10_000;
 /// Maximum number of drones ever registered, since ids are never reused.
 pub const DRONE_ID_MAX: i32 = i32::MAX;
-/// Maximum number of backends that one entry terminates at their time limits.
 pub const ENDS_PER_ENTRY_MAX: usize = 512;
 pub const DRAIN_ENDS_PER_ENTRY_MAX: usize = 512;
-/// Maximum number of drones past their drain deadline that one entry handles.
 pub const DRAINS_PER_ENTRY_MAX: usize = 512;
 pub const LOST_BACKENDS_PER_ENTRY_MAX: usize = 512;
 pub const HEARTBEATS_PER_ENTRY_MAX: usize = 1024;

@@ -24,7 +24,8 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
     }
     for id in &listed.received {
         let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
-        // Delete the delivered spawn order. Keep one queued during this session, as it is not sent yet.
+        // The drone has the spawn order, so delete it. But keep an order that was queued after this session
+        // registered, since that one cannot have been sent yet.
         if let Some(backend) = backend.filter(|it| it.token.index() < drone.session.registered_index) {
             delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
         }
@@ -50,8 +51,8 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
         drone.session.is_listed = true;
         if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
         {
-            // Reading all of the drone's backends is affordable: it happens once per drone process, and
-            // controllers limit the rate of drones' backend lists.
+            // Compute the hash of the drone's backend ids. Reading them all is affordable: it happens once
+            // per drone process, and controllers limit how often drones report their backends.
             let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
             drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
         }
@@ -96,7 +97,7 @@ fn handle_absent(
     Ok(())
 }
 
-/// Redirects an undelivered spawn to the drone's current incarnation. Returns false if it cannot be sent.
+/// Readdresses an undelivered spawn to the drone's current process. Returns false if it cannot be sent.
 fn redirect_spawn(
     cx: &mut Context,
     drone_id: DroneId,

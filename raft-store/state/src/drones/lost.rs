@@ -49,7 +49,8 @@ pub(crate) fn declare_drone_lost(
         lost.refuses_plane = true;
         lost.at_ms = cx.now_ms;
         put_lost_drone(cx, cluster, name, &lost)?;
-        // Backdate the registration, so that a new incarnation can take the name at once.
+        // A drone's name stays reserved for `NAME_HELD_MS` after its last contact. Backdate that contact, so
+        // that a restarted drone can register at once.
         drone.registered_at_ms = drone.heard_at_ms().min(cx.now_ms.saturating_sub(NAME_HELD_MS));
         drone.session.id = String::new();
         drone.heartbeat = None;

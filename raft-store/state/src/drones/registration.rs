@@ -114,9 +114,9 @@ fn lacks_only_spawns(
     }))
 }
 
-/// Resends unacknowledged spawns to a reconnected Plane drone; their deadlines use its wall clock and stay
-/// valid. Sets `spawn_repeated` on each backend, since the drone may start it twice. A spawn that cannot be
-/// resent is deleted, although the drone may have received it.
+/// Resends unacknowledged spawns to a reconnected Plane drone. Their deadlines use the drone's wall clock, so
+/// they stay valid. Sets `spawn_repeated` on each backend, since the drone may start it twice. If a spawn
+/// cannot be resent, deletes it and marks the backend `Doubtful`, since the drone may have received it.
 fn repeat_spawns(cx: &mut Context, drone_id: DroneId, register: &RegisterDrone) -> Result<(), StateError> {
     let mut spawns = Vec::new();
     let start = row_keys::drone(drone_id);

@@ -62,7 +62,8 @@ fn report_one(
     }
     let status = report.state.status();
     let is_alive = status < BackendStatus::Terminated;
-    // Any report acknowledges the spawn, and a terminated backend needs no `Terminate` either.
+    // Any report shows that the spawn order arrived, so delete it. If the backend has terminated, delete its
+    // `Terminate` order too.
     if is_alive {
         delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
     } else {
@@ -98,8 +99,9 @@ fn report_one(
     Ok((outcome, has_changed))
 }
 
-/// Replaces a backend's `lost` state with its drone's late report that the key's expiry ended it, as after an
-/// outage. Neither state counts as a failure of the program, so decisions based on `lost` stay valid.
+/// If a backend was recorded as `lost`, and its drone later reports that it ended it because the key expired
+/// (as after an outage), records that instead. Neither is a failure of the program, so decisions based on
+/// `lost` stay valid.
 fn correct_lost(
     cx: &mut Context,
     id: &str,
@@ -109,7 +111,7 @@ fn correct_lost(
     let applies = cx.format_level >= FORMAT_LEVEL_LATE_ENDS
         && matches!(reported, BackendState::Terminated { reason: Some(TerminationReason::KeyExpired), .. })
         && backend.lost_at_ms().is_some()
-        // Skip a backend that predates this cluster's restore from a backup: it stays `lost`.
+        // Leave a backend `lost` if it started before this cluster was restored from a backup.
         && cx.view().restored()?.is_none_or(|restored| backend.token.index() > restored.index);
     if applies && let Some((_, state)) = backend.history.last_mut() {
         *state = reported.clone();

@@ -25,7 +25,8 @@ use holdfast_types::{DroneId, TerminationKind, TerminationReason};
 /// Time limits stop a backend gracefully. That suffices, since the drone kills it after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
 const REASON: TerminationReason = TerminationReason::Swept;
-/// The minimum delay before a drone again reports an idle backend that is kept awake by its key's due alarm.
+/// An idle backend is not stopped while its key's alarm is due. Its drone then waits at least this long
+/// before it reports the backend as idle again.
 const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
 pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<(), StateError> {

@@ -114,6 +114,7 @@ where
     if !is_present {
         return Ok(T::default());
     }
-    // Reject a default value marked as set: it would pass the format level check, but fail on old replicas.
+    // Reject a field that is present but has its default value. The format level check takes it for unset and
+    // would let it pass, but old replicas could not decode it.
     Some(T::decode(decoder)?).filter(is_set).ok_or(DecodeError::Other(UNKNOWN_FIELD))
 }

@@ -24,7 +24,6 @@ impl OneVersion for IdempotencyRecord {}
 pub struct IdempotencyRecord {
     pub body_digest: [u8; 16],
     pub expires_at_ms: u64,
-    /// The log index of the entry that recorded the outcome.
     pub index: u64,
     pub outcome: Outcome,
 }

@@ -51,7 +51,6 @@ pub enum Outcome {
     Files(Verdict, Box<FilesRecord>),
 }
 
-/// The backend that holds a key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Holder {
     pub key: KeyConfig,
@@ -120,7 +119,7 @@ pub enum Refusal {
     FormatLevel(String),
     #[error("the cluster's format level does not support this yet: see \"holdfast cluster format-level\"")]
     LevelTooLow,
-    /// A connect found the key locked by a program, or a lock request found the key held, even by its sender.
+    /// A connect found the key locked by a program, or a lock request found it held. Locks are not reentrant.
     #[error("the key is held by {holder:?}")]
     Held {
         /// The holding backend's id, or the holding program's name.
@@ -180,7 +179,7 @@ pub enum Refusal {
     #[error("the key's files are unavailable: {cause}")]
     FilesUnavailable {
         cause: String,
-        /// True if the files should be available again within the key's ttl, or the time that a save takes.
+        /// True if a short wait should help: at most the key's ttl, or as long as saving the files takes.
         is_brief: bool,
     },
     #[error("only a backend that was started from a template can have an alarm")]
@@ -243,7 +242,8 @@ pub enum ReportOutcome {
 }
 
 impl ReportOutcome {
-    /// Returns true if no kill order was queued, so the drone's session must send one for a live backend.
+    /// Returns true if the reported backend is unknown or not this drone's. No order to kill it is then
+    /// queued, so the drone's session must send one itself if the backend is alive.
     pub fn is_foreign(self) -> bool {
         matches!(self, Self::NotHolder | Self::Unknown)
     }

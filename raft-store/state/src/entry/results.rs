@@ -27,7 +27,6 @@ impl From<KeyRefusal> for CommandError {
     }
 }
 
-/// Returns the refusal for a limit on `what` that is reached.
 pub(crate) fn full(what: impl Into<String>) -> CommandError {
     Refusal::Full(what.into()).into()
 }
@@ -60,7 +59,8 @@ pub struct Formed(pub bool);
 /// The command had no effect: the set of keys to renew, or the store's epoch, changed after it was built.
 pub struct Stale;
 
-/// A kept key cannot start with its template's current version, and waits for the next one.
+/// The leader cannot start an always-running key with its template's current version, and has postponed the
+/// start until the template has a new version.
 pub struct Deferred;
 
 pub struct Registered {

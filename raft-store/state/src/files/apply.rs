@@ -20,8 +20,8 @@ pub(crate) fn apply_replicas(
 ) -> CommandResult<Outcome> {
     let mut record = cx.view().copies()?;
     match command {
-        // Reject a `Reserve` wrapped in `Confirmed`. It names no save for replicas to confirm, and the
-        // wrapper would let it bypass the checks that a proposer makes for a `Reserve`.
+        // `Confirmed` wraps a command with the replicas that hold its save. Reject a wrapped `Reserve`: it
+        // only locks a key and has no save, and the wrapper would bypass its proposer's checks.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {
@@ -52,7 +52,7 @@ pub(crate) fn apply_replicas(
     Ok(Changed(true).into())
 }
 
-/// Applies a files command. `replicas` are the replicas that have confirmed the save that it names.
+/// Applies a files command. `replicas` are the file replicas known to hold the save that the command names.
 pub(crate) fn apply_files(
     cx: &mut Context,
     FilesCommand { store: url, epoch, action }: &FilesCommand,

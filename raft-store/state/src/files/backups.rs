@@ -16,8 +16,8 @@ impl OneVersion for BackupsRecord {}
 pub struct BackupsRecord {
     /// The targets by URL, at most [`BACKUP_TARGETS_MAX`].
     pub targets: BTreeMap<String, BackupTarget>,
-    /// The URL of the target for scheduled backups. [`BackupChange::Forgotten`] does not clear it, since a
-    /// controller would then schedule the same target again.
+    /// The URL of the target for scheduled backups. [`BackupChange::Forgotten`] does not clear it: a
+    /// controller would find that it differs from the configured target, and add the forgotten target again.
     pub scheduled: Option<String>,
 }
 

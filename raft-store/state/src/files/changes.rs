@@ -40,7 +40,8 @@ pub(super) fn change_files(
         }
         _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
     };
-    // Refuse to reopen files that a failed start wrote to, since its writes could then not be rolled back.
+    // `Reopen` lets a drone upload its local files without starting a backend. Refuse it while a failed
+    // start's writes await rollback, since they could then no longer be rolled back.
     if matches!(change, FilesChange::Reopen { .. }) && lasting_undo_point(cx, key)?.is_some() {
         return Ok(FilesVerdict(Verdict::Changed, Box::new(before)));
     }
@@ -64,7 +65,8 @@ pub(super) fn change_files(
     }
     store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
     if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(cx.now_ms) {
-        // Extend a restored cluster's wait for unsaved files, since this drone is still reporting some.
+        // After a restore from a backup, starts wait for drones to report their unsaved files. Extend that
+        // wait, since this drone is still reporting some.
         store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
     }
     if record.loss != before.loss

@@ -1,4 +1,5 @@
-//! Names saves, pauses a running key for a restore, commits forks, and changes the files' owner.
+//! Manages a key's checkpoints (retained saves of its files), copies files to another key (a fork), and
+//! changes which template owns them. Also pauses a key, so that no backend starts while a save is restored:
 //!
 //! ```text
 //!   pause ─▶ the backend ends ─▶ its final save ─▶ a drone restores under the pause's token, which ends the pause ─▶ next backend
@@ -32,9 +33,9 @@ fn refused(why: impl Into<String>) -> CommandResult<FilesVerdict> {
     Err(Refusal::Checkpoint(why.into()).into())
 }
 
-/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`] as an unnamed checkpoint. The checkpoint
-/// is dated `now_ms`, as the files are unchanged since the save. Evicts the oldest unnamed checkpoint if
-/// there are too many. Saves in `spared` are neither counted nor evicted.
+/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`] as an unnamed checkpoint. It is dated
+/// `now_ms`, because the files have not changed since the save. If that makes too many unnamed checkpoints,
+/// evicts the oldest. The saves in `spared` do not count towards that limit and are never evicted.
 fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId]) {
     let Some(head) = head_to_keep(record, epoch) else { return };
     let saves = &mut record.checkpoints.saves;
@@ -149,7 +150,8 @@ pub(super) fn apply_checkpoint(
             if let Some(name) = template {
                 view.usable_template(&key.namespace, name)?;
             }
-            // Refuse while a backend has yet to open the files: opening them would overwrite the new owner.
+            // Refuse while a starting backend has not opened the files yet: opening them makes its template
+            // their owner, which would undo this change.
             if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token.0 != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }
@@ -168,7 +170,8 @@ pub(super) fn apply_checkpoint(
     Ok(FilesVerdict(Verdict::Done, Box::new(record)))
 }
 
-/// Schedules a drone to garbage-collect saves that are no longer checkpoints, except in the built-in store.
+/// Schedules a drone to garbage-collect saves that are no longer checkpoints. Does nothing for the built-in
+/// store, whose replicas collect their own.
 pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
     if !is_built_in(cx, &record.store)
         && let Some(anchor) = record.head_id()
