@@ -91,7 +91,6 @@ fn release_code(cx: &mut Context, template: &str, record: &mut FilesRecord) -> R
     Ok(())
 }
 
-/// Refuses a new version whose code is not pinned for this template.
 pub(crate) fn check_code(cx: &Context, name: &str, template: &Template) -> CommandResult<()> {
     let Some(code) = template.launch.code() else { return Ok(()) };
     let is_pinned = cx.view().code(name, code.save.id)?.as_ref() == Some(code);

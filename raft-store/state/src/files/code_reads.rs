@@ -16,7 +16,6 @@ pub impl<R: ReadState> View<R> {
         Ok(save.map(|save| Code { template: template.to_owned(), save: *save }))
     }
 
-    /// Returns the URL of the store that holds the code of `launch`, if it has code.
     fn code_store(&self, launch: &Launch) -> Result<Option<String>, StateError> {
         let Some(code) = launch.code() else { return Ok(None) };
         Ok(Some(self.files(&code.key())?.unwrap_or_default().store))
@@ -62,7 +61,6 @@ pub impl<R: ReadState> View<R> {
         Ok(saves)
     }
 
-    /// Returns true if [`crate::files::CodeAction::Release`] would change the template's code record.
     fn has_unneeded_code(
         &self,
         template: &str,

@@ -14,8 +14,8 @@ pub enum ReplicasCommand {
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// The Raft voter sets that the member saw after the format level was raised. They initialize a
-        /// `ReplicasRecord` without voters. They cannot be stale: a later change would have filled it in.
+        /// The Raft voter sets that `member` saw after the format level was raised. Used only if the stored
+        /// `ReplicasRecord` has no voters. They are then current, as a later change would have stored voters.
         voters: Vec<Vec<u64>>,
     },
     /// Allows promoting or removing `member` although the file replicas lack some saves, which may be lost.
@@ -40,7 +40,7 @@ pub enum FilesAction {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,
     },
-    /// Records that a drone has reported all of its unsaved files to this restored cluster.
+    /// Records that a drone has listed all its unsaved files, which a cluster restored from backup waits for.
     Listed {
         data_id: String,
     },
@@ -61,7 +61,8 @@ pub enum FilesAction {
         from: String,
         head: Option<Save>,
     },
-    /// Records a key's newest save, which a restored cluster found while taking over the built-in store.
+    /// Records the newest save of a key that a cluster restored from a backup has found in the built-in
+    /// store, before the cluster becomes that store's owner.
     Adopt {
         key: KeyConfig,
         save: Option<Save>,
@@ -97,7 +98,7 @@ pub enum CheckpointAction {
     Forget(String),
     /// Keeps the key from starting while its files are restored. The pause's token is this log entry's index.
     Pause,
-    /// Renews the pause with this token, unless it has ended.
+    /// Extends the block on the key's starts that `Pause` began with this token, unless the block has ended.
     RenewPause(u64),
     EndPause(u64),
     /// Retains the key's latest save for a while as an unnamed checkpoint, if its save format allows that.

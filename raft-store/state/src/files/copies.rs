@@ -9,7 +9,6 @@ use holdfast_tables::{StateError, Table, Txn, View, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, FilesChange, FilesRecord, ReplicaId, Save};
 
-/// Records the voter sets of the membership entry at `index`.
 pub(crate) fn set_voters(
     txn: &mut Txn,
     index: u64,

@@ -18,8 +18,8 @@ pub impl<R: ReadState> View<R> {
         let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
             return Ok(false);
         };
-        // Also check that the most recently saved key has moved. After a restored cluster takes over the
-        // store, the store may have keys that `store.keys` does not count.
+        // Also check that the most recently saved key has moved out. If this cluster was restored from a
+        // backup, the store may hold keys that the backup lacks, and that `store.keys` does not count.
         for (_, key) in self.saved_after(self.copies()?.last_save_index.saturating_sub(1), 1)? {
             if self.required_save(&key)?.is_some_and(|last| !last.has_moved) {
                 return Ok(false);

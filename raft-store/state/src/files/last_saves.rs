@@ -61,7 +61,8 @@ pub(super) fn keep_undo_point(
             saves.entry(id.to_string()).or_insert(save);
         }
     } else if !last_saves(cx, key)?.contains(&id) {
-        // Remove the checkpoint that the rollback needed. A user's own has a later `as_of_ms`, and stays.
+        // Remove the checkpoint that pinned the save for the rollback. If a user has also asked to keep that
+        // save, the checkpoint has a later `as_of_ms`, does not match, and stays.
         saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
     }
     Ok(())

@@ -32,8 +32,8 @@ pub const FILES_STORES_MAX: usize = 64;
 pub const FILES_KEYS_MAX: u64 = 10_000_000;
 /// Maximum number of drones whose unsaved files a restored cluster waits for after it takes over a store.
 pub const FILES_AWAITED_MAX: usize = 10_000;
-/// The minimum time that a key waits before it leaves a live drone that cannot save its files, whatever its
-/// ttl. When an unresponsive store recovers, that drone's pending requests must time out before it can save.
+/// The minimum wait, whatever a key's ttl, before it resumes elsewhere without writes that a live drone
+/// cannot save. When a hung store recovers, that drone's pending requests must time out before it can save.
 pub const FILES_CLAIM_MS_MIN: u64 = 60_000;
 /// How long `--accept-loss` permits a change of Raft voters. Long, since a learner may first need a snapshot.
 pub const ACCEPTED_LOSS_MS: u64 = 10 * 60_000;

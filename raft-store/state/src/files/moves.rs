@@ -88,8 +88,8 @@ pub(super) fn adopt(
     }
     let stored = cx.view().files(key)?;
     if stored.as_ref().is_some_and(|record| record.store != CLUSTER_STORE) {
-        // Keep the key's saves in the built-in store although its record names another store. The record
-        // comes from a backup, and the key may have moved back since.
+        // The key's record names another store, but do not mark its saves in the built-in store for deletion.
+        // The record comes from a backup, and the key may have moved back since.
         return Ok(Accepted(true));
     }
     let earlier = cx.view().required_save(key)?.unwrap_or_default();

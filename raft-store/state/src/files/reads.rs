@@ -58,7 +58,8 @@ pub impl<R: ReadState> View<R> {
         self.named_rows(Table::FilesStores, FILES_STORES_MAX)
     }
 
-    /// Returns a store's record, unless it came from a backup and the store has not been taken over.
+    /// Returns a store's record only if this cluster owns the store. A record that was restored from a backup
+    /// names the old cluster until `holdfast files take-over` has run.
     fn owned_files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
         let cluster_id = self.cluster()?.map(|cluster| cluster.cluster_id);
         Ok(self.files_store(url)?.filter(|store| Some(&store.cluster_id) == cluster_id.as_ref()))

@@ -20,7 +20,8 @@ pub struct ReplicasRecord {
     pub voters: Voters,
     /// The log index of the last change to a [`RequiredSave`], or 0.
     pub last_save_index: u64,
-    /// A member that may be promoted or removed before the replicas have every save, and when that expires.
+    /// An operator's consent to promote or remove a member although the store's replicas lack some saves: the
+    /// member's id, and the time at which the consent expires.
     pub accepted_loss: Option<(u64, u64)>,
 }
 
@@ -65,10 +66,11 @@ pub struct FilesStoreRecord {
     pub bytes: u64,
     /// How many times a key has resumed without its home drone's unsaved writes.
     pub losses: u64,
-    /// The id of the last cluster that gave up waiting for a drone's unsaved files from before a take-over.
+    /// The id of the last cluster that, after its restore from a backup, gave up waiting for the files that a
+    /// drone had left unsaved under the store's previous owner.
     pub given_up_by: Option<String>,
-    /// The log index at which a drone last returned after the restored cluster had stopped waiting for its
-    /// unsaved files. Keys that started before this index may lack that drone's saves.
+    /// The log index at which a drone last turned up late, after a cluster restored from a backup had stopped
+    /// waiting for its unsaved files. Keys that started before this index may lack that drone's saves.
     pub late_index: u64,
 }
 

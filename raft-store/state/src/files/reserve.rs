@@ -9,7 +9,8 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
 
-/// Returns true if a restore may lock an always-running key: the key is paused or has no files in `url`.
+/// Returns true if a restore may lock a key that the leader would otherwise restart: either a restore already
+/// blocks the key's starts, or the key has no files in the store `url`.
 fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
     if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
         return Ok(false);
@@ -18,7 +19,8 @@ fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, S
     Ok(record.is_none_or(|record| record.checkpoints.paused_by(cx.now_ms).is_some()))
 }
 
-/// Locks a key so that an operator can replace its files. An always-running key must be suspended or paused.
+/// Locks a free key so that an operator can replace its files. Refuses a key that the leader keeps running,
+/// unless its starts are suspended or `yields_to_restore` allows the lock.
 pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> CommandResult<Grant> {
     let mut held = cx.view().key(key.as_name())?;
     let rules = cx.view().key_rules(key.as_name())?;
@@ -36,7 +38,7 @@ pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Comma
     let lease = cx.cluster()?.lease;
     let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
     let token = hold(cx, key, held, holder, lease.expiry_ms, None)?;
-    // Take a kept key off the start queue, so that the leader cannot try to start it while it is locked.
+    // If the leader keeps this key running, take it off the start queue, so that no start is tried meanwhile.
     kept_key_started(cx, key, 0)?;
     Ok(Grant { token, lease })
 }

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// A drone with another data directory registered under the same name. A restored cluster then stops
-    /// waiting for the old drone's unsaved files, but only in stores that it has yet to take over.
+    /// A drone with another data directory registered under the same name. A cluster restored from a backup
+    /// then stops waiting for the old drone's unsaved files, but only in stores that it does not own yet.
     Replaced,
 }
 
@@ -51,7 +51,8 @@ pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
     }
 }
 
-/// Handles a repeated take-over of a store, by replacing the list of drones whose unsaved files are awaited.
+/// Replaces the list of drones whose unsaved files are awaited, when a cluster that was restored from a
+/// backup asks again for ownership of a store that it already owns.
 pub(super) fn repeat_take_over(
     cx: &mut Context,
     url: &str,
@@ -80,7 +81,8 @@ pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departur
     let Some(data_id) = &drone.data_id else { return Ok(()) };
     let cluster_id = cx.cluster()?.cluster_id.clone();
     for (url, mut store) in cx.view().files_stores()? {
-        // If this restored cluster has yet to take over the drone's store, do not wait for the drone there.
+        // If this cluster was restored from a backup and does not own the drone's store yet, give up the
+        // drone's unsaved files now, so that the cluster will not wait for them.
         let is_to_be_taken =
             store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
         if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {

@@ -26,7 +26,6 @@ use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveKind, SaveProblemKind};
 use holdfast_types::run_options::ReadyCheck;
 
-/// An undo whose save is ready to be restored by a drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueUndo {
     pub key: KeyConfig,
@@ -38,7 +37,8 @@ pub struct DueUndo {
 
 #[ext(UndoReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the fencing token with which an operator or a due undo may restore a free key's files.
+    /// Returns the fencing token that may restore a free key's files: that of an operator's restore in
+    /// progress, or else that of a failed start's pending rollback.
     fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
         let closed = self.files(key)?.filter(|record| !record.is_open);
         match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {
@@ -118,7 +118,6 @@ pub impl<R: ReadState> View<R> {
         Ok((due.collect::<Result<_, _>>()?, last.map(row_keys::after).unwrap_or_default()))
     }
 
-    /// Returns true if the final save of the backend `last` is still expected.
     fn is_being_saved(
         &self,
         record: &FilesRecord,
@@ -156,8 +155,9 @@ pub(crate) fn undo_for(
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Records the save to roll back to if this backend never serves. Requires fully saved files that its
-/// template version did not use last. `before` and `record` are the files record before and after the open.
+/// Records the save to roll back to if this backend never serves, provided that another template version used
+/// the files last, or that they were imported or restored since. The files must be fully saved. `before` and
+/// `record` are the files record before and after the backend opened the files.
 pub(super) fn create_undo(
     cx: &mut Context,
     key: &KeyConfig,

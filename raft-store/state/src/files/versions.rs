@@ -40,8 +40,9 @@ pub(super) fn update_versions(
     }
 }
 
-/// Clears a key's version history if it has only failed starts, and an operator or a backend without a
-/// template changes the files. They may then hold real data, so later starts must have the `files` option.
+/// Clears a key's version history if no backend in it ever served, and an operator or a backend without a
+/// template now changes the files. The files may then hold real data, and clearing the history makes later
+/// starts require the `files` option.
 fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange) -> Result<(), StateError> {
     let view = cx.view();
     if cx.format_level < FORMAT_LEVEL_REQUIRED_FILES
@@ -108,8 +109,9 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             return change_key_versions(cx, key, |versions| *versions = KeyVersions::default());
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
-            // Go back to the template version from before the failed start. But if that start ran a
-            // rollback's copy of a version that had served, keep the copy: the original may be deleted.
+            // Go back to the template version from before the failed start, with one exception. A template
+            // rollback stores a copy of an old version under a new number. If the failed start ran such a
+            // copy of a version that had served, stay on the copy, since the original may be deleted.
             let keeps_copy = cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS;
             known
                 .periods

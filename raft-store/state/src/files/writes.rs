@@ -4,7 +4,6 @@ use holdfast_tables::{Table, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::FilesRecord;
 
-/// Returns a record's entries in the indexes `files_homes` and `files_collections`.
 fn index_entries(record: &FilesRecord, row: &[u8]) -> impl Iterator<Item = (Table, Vec<u8>)> {
     let home = if record.is_open || record.is_damaged { record.home.as_ref() } else { None };
     let home = home.map(|home| (Table::FilesHomes, [home.data_id.as_bytes(), &[0], row].concat()));

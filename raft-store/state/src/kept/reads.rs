@@ -21,7 +21,6 @@ pub impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// Returns the templates that have keys waiting in `queue`.
     fn queued_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
         let (mut found, mut start) = (Vec::new(), Vec::new());
         while let Some((entry, _)) = self.0.scan(queue.table(), &start, None, 1)?.pop() {

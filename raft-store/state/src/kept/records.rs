@@ -14,7 +14,6 @@ pub struct KeyRules {
 }
 
 impl KeyRules {
-    /// Returns `keep` if an operator set it, and `None` if an alarm did.
     pub fn operators_keep(&self) -> Option<&Keep> {
         if self.is_by_alarm { None } else { self.keep.as_ref() }
     }
@@ -40,7 +39,7 @@ impl KeyRules {
 pub enum StartQueue {
     /// Keys that an operator keeps running. They start first, and drones reserve room for them.
     Kept,
-    /// Keys that must run only because their alarm has rung. They have the priority of an ordinary connect.
+    /// Keys that must run only because their alarm fired. They have the priority of a client's connect call.
     Alarms,
 }
 
@@ -66,8 +65,8 @@ pub struct Keep {
     pub last_backend: Option<String>,
 }
 
-/// When the leader starts a free kept key: at `at_ms`, or as soon as its template is newer than `version`. If
-/// `version` is above the template's current version, the key waits for the next version instead.
+/// When the leader restarts a free key that it keeps running: at `at_ms`, or as soon as the template's
+/// current version exceeds `version`. While the current version is below `version`, the key is not started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,

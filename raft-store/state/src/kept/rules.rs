@@ -137,7 +137,6 @@ pub(crate) fn suspend(
     Ok(Some(change_rules(cx, key, |rules| rules.is_suspended = is_suspended)?))
 }
 
-/// Ends a free key's restart back-off, if it is kept running with this template.
 pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<(), StateError> {
     let hurry = |rules: &mut KeyRules| {
         if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
@@ -147,8 +146,8 @@ pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) ->
     change_rules(cx, key.as_name(), hurry).map(drop)
 }
 
-/// Defers a free kept key that cannot start with the `current` version until the next version, so that it
-/// does not block the leader's queue. Returns true if that changed the key's rules.
+/// Defers the restart of a free key that cannot start with the template's `current` version until the next
+/// version, so that the key does not block the leader's start queue. Returns true if its rules changed.
 pub(crate) fn await_next_version(
     cx: &mut Context,
     key: &KeyConfig,
@@ -184,15 +183,15 @@ pub(crate) fn schedule_restart(
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     let now_ms = cx.now_ms;
-    // Queue the restart under at most the template's current version. The leader does not read the start
-    // queue beyond that version, so it would miss a key queued under a version on trial.
+    // Store at most the template's current version in `Due`. The leader reads the start queue only up to that
+    // version, so it would miss a key that is queued with the number of a newer, unreleased version.
     let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
         Some(template) if cx.view().key_rules(name)?.keep.is_some() => cx.view().template(template)?,
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
-    // Queue the restart under at least the current version. Under a pinned key's older version, the leader
-    // would see a template update since the failure, and skip the back-off.
+    // Store at least the template's current version in `Due`. If the older version to which a key is pinned
+    // were stored, the leader would assume a template update since the failure, and skip the back-off.
     let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token.index() > version_max {
         true => version_max,
         false => 0,

@@ -14,8 +14,8 @@ pub enum KeySettingsCommand {
     Delete {
         namespace: String,
         name: String,
-        /// True for the last `Delete` command of a deletion. The earlier ones suspend the key, since its
-        /// backend could still set an alarm that restarts it.
+        /// A deletion has two steps, and this is true for the second. The first leaves the key suspended,
+        /// since its backend could still set an alarm that restarts it.
         is_last: bool,
     },
 }

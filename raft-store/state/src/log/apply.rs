@@ -45,7 +45,6 @@ pub fn apply_encoded(
     apply_if_known(txn, at, stamp, head, known.as_ref())
 }
 
-/// Like [`apply_encoded`], for a proposal that is already decoded.
 pub fn apply(txn: &mut Txn, at: Position, stamp: Stamp, proposal: &Proposal) -> Result<Applied, StateError> {
     txn.begin_entry();
     let head = txn.take_head()?;

@@ -134,7 +134,8 @@ pub enum Command {
         /// The dead incarnation. A later incarnation is not affected.
         incarnation: String,
     },
-    /// Lets Plane drones, which have no incarnation, use the name of a lost drone again.
+    /// Lets drones that run Plane's software register again under the name of a drone that was declared lost.
+    /// They have no incarnation id that would tell a new process from the lost one.
     UndoDroneLost {
         cluster: String,
         drone: String,
@@ -187,12 +188,14 @@ pub enum Command {
         namespace: String,
         name: String,
         user: Option<String>,
-        /// If set, revokes only tokens from this [`crate::access::issuer_id`], and uses that issuer's quota.
+        /// If set, revokes only the tokens issued by the access token with this [`crate::access::issuer_id`],
+        /// and counts against that access token's limit on revocations.
         issuer: Option<String>,
         /// Proxies also close the connections that these tokens have opened.
         closes: bool,
     },
-    /// Puts a new version of an existing template on [trial](crate::templates::Trial), replacing any trial.
+    /// Starts a canary [trial](crate::templates::Trial), in which one backend at a time tests a new version
+    /// of an existing template. Replaces any trial in progress.
     TryTemplate {
         name: String,
         template: Box<Template>,
@@ -203,7 +206,8 @@ pub enum Command {
     EndTrial {
         name: String,
         version: u64,
-        /// If true, the version becomes current if it has passed its trial. Otherwise it is withdrawn.
+        /// If true, the version becomes current, provided that it has passed its test: otherwise nothing
+        /// changes. If false, the version is withdrawn.
         releases: bool,
     },
     /// Stores a copy of version `to` as a new version, provided that `from` is still the current version.
@@ -229,7 +233,7 @@ pub enum Command {
     /// Changes a key's alarm, or rings the due alarms.
     Alarm(AlarmCommand),
     Machine(Box<MachineCommand>),
-    /// Changes the record of the built-in store's replicas, or applies a files command that they confirmed.
+    /// Changes the record of the built-in store's replicas, or applies a files command whose save they hold.
     Copies(Box<ReplicasCommand>),
     /// Changes a key's variables or host names, or deletes the key.
     KeySettings(Box<KeySettingsCommand>),
@@ -267,7 +271,7 @@ pub enum Command {
     StopLock(LockToken),
     /// Changes the record of the clusters that were restored from this cluster's backups.
     Successor(SuccessorCommand),
-    /// Like [`Self::RollBack`], but spares keys that have files and have served on a version after `to`.
+    /// Like [`Self::RollBack`], but a key with files that has served on a version after `to` stays on it.
     RollBackSparingKeys {
         name: String,
         from: u64,
@@ -298,7 +302,8 @@ impl Command {
             {
                 level
             }
-            // Require level 3 if `digest` is set but `own_leases` is not: older layouts cannot encode that.
+            // Require level 3 for a drone that sends a `digest` of its backends but does not support per-key
+            // ttls (`own_leases`), because older layouts cannot encode that combination.
             Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
             }
@@ -387,7 +392,6 @@ impl Command {
         self.acquired_key().is_some()
     }
 
-    /// Returns the key that the command can acquire, for a backend or a program.
     pub fn acquired_key(&self) -> Option<&KeyConfig> {
         match self {
             Self::Acquire(acquire) => Some(&acquire.key),
@@ -400,7 +404,6 @@ impl Command {
         }
     }
 
-    /// Returns the lock request, if the command acquires a key for a program.
     pub fn lock(&self) -> Option<&Lock> {
         match self {
             Self::Lock(lock) | Self::Claim { lock, .. } | Self::ClaimManaged { lock, .. } => Some(lock),
@@ -408,7 +411,7 @@ impl Command {
         }
     }
 
-    /// Returns the lock request, claim id and attempt id, if the command is a `Claim` or `ClaimManaged`.
+    /// Returns the lock request, its id and this attempt's id, if the command is a `Claim` or `ClaimManaged`.
     pub fn claim(&self) -> Option<(&Lock, u128, u64)> {
         match self {
             Self::Claim { lock, claim, attempt } | Self::ClaimManaged { lock, claim, attempt } => {

@@ -12,8 +12,8 @@ const EXTENSIBLE_VERSION: u8 = 2;
 const TYPED_OPTIONS_VERSION: u8 = 3;
 
 impl Format for Proposal {
-    /// Encodes the proposal. Format levels 1 and 2 accept only the oldest layout, and this writes that layout
-    /// only for `FormCluster` and `RaiseFormatLevel`. So at those levels, `apply` refuses all other commands.
+    /// Encodes the proposal. Only `FormCluster` and `RaiseFormatLevel` are ever written in the oldest layout.
+    /// Format levels 1 and 2 accept no other layout, so `apply` refuses all other commands at those levels.
     fn write(&self, level: u32, to: &mut Vec<u8>) {
         let needs_first_layout = level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE;
         match &self.command {

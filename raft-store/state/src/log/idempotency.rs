@@ -31,7 +31,7 @@ pub impl<R: ReadState> View<R> {
     ) -> Result<(String, Option<IdempotencyRecord>), StateError> {
         let name = match command {
             _ if level < FORMAT_LEVEL_TENANTS => None,
-            // Add the issuer to the row key: the same request from another issuer revokes different tokens.
+            // Key the record by `issuer` too: the request revokes only tokens that this access token issued.
             Command::RevokeKeyTokens { namespace, issuer: Some(issuer), .. } => {
                 let name = format!("{namespace}\0{key}\0{issuer}");
                 return self.idempotency(&name).map(|record| (name, record));
@@ -82,7 +82,7 @@ pub(super) fn run_once(
         return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
     }
     let outcome = dispatch(cx, command)?;
-    // Do not record a refusal or `Leaving`, since a retry may get a different outcome.
+    // Do not record a refusal or `Leaving` (the key's backend is ending): a retry's outcome may differ.
     if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
         remember_response(cx, &name, idempotency.body_digest, &outcome)?;
     }

@@ -33,8 +33,8 @@ pub(super) fn apply_managed_claim(
     attempt: u64,
 ) -> CommandResult<Grant> {
     let grant = apply_claim(cx, lock, id, attempt)?;
-    // Mark the lock as managed, so that operators leave its release to the program. Do so on a retry too,
-    // since the first attempt may predate the format level that stores the mark.
+    // Mark the lock as one that its program releases itself, and that operators should not release. Do so on
+    // a retry too, since the first attempt may predate the format level that stores the mark.
     mark_managed(cx, lock.key.as_name())?;
     Ok(grant)
 }
@@ -46,11 +46,13 @@ pub(super) fn apply_withdrawal(
 ) -> Result<WasHeld, StateError> {
     let is_freed = withdraw(cx, key, what)?;
     match what {
-        // Delete the idempotency record, so that a retry acquires the key again instead of being refused.
+        // Delete the stored response, so that a retry acquires the key again. Otherwise the retry would find
+        // a grant whose lock is no longer held, and be refused.
         Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
             forget_response(cx, &record_name(key.namespace, record))?
         }
-        // Record the withdrawal: an attempt to take the lock may still be in flight, or queued in a proxy.
+        // Record that the client gave up this lock request, so that any attempt of it that is still in
+        // flight, or queued in a proxy, is refused.
         Withdrawal::Claim(id) if cx.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
             remember_response(cx, &tombstone(*id), [0; 16], &Outcome::Done)?;
         }

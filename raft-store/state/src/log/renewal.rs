@@ -33,7 +33,6 @@ pub struct RenewalPlan<Owner = DroneId> {
     outcomes: Vec<RenewOutcome>,
 }
 
-/// One command, and the keys that it renews.
 #[derive(Debug, Clone)]
 struct Part {
     /// The renewal round, whose keys are renewed as a group, or `None` to renew the keys by name.

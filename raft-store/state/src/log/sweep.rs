@@ -11,7 +11,6 @@ use holdfast_tables::{ReadState, StateError, Table, View};
 
 #[ext(SweepReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the sweep that the leader should propose at `now_ms`, if there is anything to sweep.
     fn due_sweep(&self, now_ms: u64) -> Result<Option<Command>, StateError> {
         let keys = self.expired_candidates(now_ms, SWEEP_KEYS_MAX)?;
         let records = self.has_old_records(now_ms)?;

@@ -22,7 +22,6 @@ pub impl<R: ReadState> View<R> {
         self.named_rows(Table::JoinTokens, JOIN_TOKENS_MAX)
     }
 
-    /// Looks up a machine by the digest of its token.
     fn machine(&self, digest: &str) -> Result<Option<MachineRecord>, StateError> {
         self.read(Table::Machines, digest.as_bytes())
     }

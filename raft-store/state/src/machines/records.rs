@@ -13,7 +13,6 @@ pub struct JoinTokenRecord {
     /// The token's unique name.
     pub name: String,
     pub roles: BTreeSet<MachineRole>,
-    /// How many more machines may join as controllers.
     pub controllers_left: u32,
     pub expires_at_ms: u64,
 }
@@ -34,7 +33,6 @@ pub struct MachineRecord {
 }
 
 impl MachineRecord {
-    /// Returns the name of the machine's drone, if it has that role.
     pub fn drone(&self) -> Option<String> {
         self.roles.contains(&MachineRole::Drone).then(|| drone_name(&self.name))
     }

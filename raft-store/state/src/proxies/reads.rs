@@ -30,7 +30,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Certificates, cluster.as_bytes())
     }
 
-    /// Returns up to `limit` certificate leases, each with its cluster's name.
     fn certificates(&self, limit: usize) -> Result<Vec<(String, CertificateRecord)>, StateError> {
         self.named_rows(Table::Certificates, limit)
     }

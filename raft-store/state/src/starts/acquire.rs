@@ -113,8 +113,9 @@ pub(crate) fn acquire_for_backend(
     Ok(Acquisition::Held { holder, is_new: true, own_ttl_ms })
 }
 
-/// Returns true if this start inherits the failure count of `failed`. A new template version resets the
-/// count, except for a key that alternates between two versions, which would otherwise never back off.
+/// Returns true if this start inherits the failure count of the backend `failed`. A change of template
+/// version resets the count, unless a failing key is switching between its usual version and a failed or
+/// unreleased one. Such a key would otherwise never back off.
 fn continues_failures(
     cx: &Context,
     failed: &BackendRecord,

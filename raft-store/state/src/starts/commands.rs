@@ -32,12 +32,11 @@ pub struct Start {
     pub secret_token: String,
     pub candidates: Vec<DroneId>,
     pub memory_bytes: u64,
-    /// The template version on trial that `candidates` were chosen for. If the key may no longer try it, the
-    /// current version starts instead.
+    /// The unreleased template version that this start should test, and that `candidates` were chosen for. If
+    /// the key may no longer test it, the key starts with its usual version instead.
     pub trial_version: Option<u64>,
 }
 
-/// The requester of a start from a template.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Starter {
     Connect {

@@ -19,7 +19,6 @@ use holdfast_types::files::{
 };
 use holdfast_types::{KeyConfig, Labels};
 
-/// A start's requested placement and files configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
     pub cluster: &'a str,
@@ -172,8 +171,8 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // Waive the `files` option if only this template's failed starts have used the files. This lets a version
-    // without that option replace a broken version.
+    // Do not require the `files` option if every backend that used the files was from this template and never
+    // served. This lets a version without that option replace a broken version.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
@@ -200,8 +199,8 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
 }
 
 /// Returns a refusal if a change of template version must wait until the key's files are saved or restored.
-/// If a version on trial is refused with `is_brief` false, the controller does not wait for that version,
-/// and places the start as if there were no trial.
+/// If the start would test an unreleased version and the refusal's `is_brief` is false, the controller does
+/// not wait, and places the start as if no version were being tested.
 fn deploy_refusal(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -233,8 +232,8 @@ fn deploy_refusal(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Outside a trial, wait for the previous backend's final save only if that backend has ended.
-        // Otherwise the wait would be unbounded, and would block starts of every version.
+        // Unless this start tests an unreleased version, wait for the final save only if the previous backend
+        // has ended. Otherwise the wait would be unbounded, and would block starts of every version.
         && last.as_ref().is_some_and(|last| last.has_ended())
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {
