@@ -31,7 +31,6 @@ const APPLY_BATCH_MAX: usize = 512;
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// The index and cluster time of the last applied entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AppliedTo {
     pub index: u64,

@@ -298,7 +298,7 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         // Forbid a follower's log to shrink: a member that loses its disk must rejoin under a new id.
         allow_log_reversion: Some(false),
         // Grow the replication backoff in small steps, so that a new member is reached soon after it has
-        // opened its databases. Only then does it send status messages, which reset the backoff.
+        // opened its databases. Its status messages would reset the backoff, but it sends none before that.
         backoff: Some("5ms 10ms 15ms ...1s".into()),
         ..Config::default()
     };

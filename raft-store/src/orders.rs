@@ -108,7 +108,7 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         match answer {
             Err(MemberError::NotLeader) => {}
             Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
-            // Retry, since the refusal may be caused by an earlier attempt that did take effect.
+            // Retry: an earlier attempt, whose outcome is unknown, may have caused this refusal.
             Err(MemberError::Busy(_) | MemberError::Invalid { .. }) if doubt.is_some() => {}
             definite => return definite,
         }
@@ -116,7 +116,6 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
     }
 }
 
-/// Returns the known leader if a majority confirms it.
 async fn confirmed_leader(replica: &Replica, search: &mut LeaderSearch) -> Option<u64> {
     let leader = search.known()?;
     let timeout = search.left().min(CONFIRM_TIMEOUT);

@@ -1,8 +1,8 @@
-//! Backpressure that starts requests no faster than the runtime drains its run queue.
+//! Backpressure that starts requests no faster than Tokio drains its run queue.
 //!
-//! A renewal passes through that queue five times. When the CPU is saturated, hundreds of clients make each
-//! pass take 100 ms or more. So only [`AHEAD_MAX`] requests start per pass, and the others wait outside the
-//! queue. A started request holds no permit, so slow commits and long waits do not lower the rate.
+//! A renewal waits in that queue five times. When the CPU is saturated, hundreds of clients make each wait
+//! 100 ms or more. So only [`AHEAD_MAX`] requests may start during one such wait, and the others stay outside
+//! the queue. A started request holds no permit, so slow commits and long requests do not lower the rate.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -18,8 +18,8 @@ const HALF: usize = AHEAD_MAX / 2;
 /// if the runtime is stuck.
 const PASS_MAX: Duration = Duration::from_millis(250);
 
-/// A rate limiter that admits requests in FIFO order. Callers outside the Tokio runtime need their own
-/// `Pace`, because permits taken inside the runtime are not returned while the runtime is stuck.
+/// A rate limiter that admits requests in FIFO order. Threads outside the Tokio runtime must not share a
+/// `Pace` with tasks inside it: if the runtime is stuck, the permits that those tasks took do not come back.
 #[derive(Debug)]
 pub struct Pace {
     runtime: Handle,
@@ -53,15 +53,16 @@ impl Pace {
         let permits = self.permits.clone();
         let is_inside = Handle::try_current().is_ok_and(|current| current.id() == self.runtime.id());
         if is_inside && self.runtime.metrics().global_queue_depth() < AHEAD_MAX {
-            // Return the permits after one yield on this worker, since Tokio's global queue is short.
+            // Tokio's global queue is short, so one yield on this worker is enough delay for the permits.
             self.runtime.spawn(async move {
                 tokio::task::yield_now().await;
                 permits.add_permits(HALF);
             });
             return;
         }
-        // Measure the queue with a marker task. Spawn it from another thread, so that it joins the end of the
-        // global queue like tasks woken by a commit, and not a worker's local queue, which has priority.
+        // Return the permits once an empty task has passed the queue. Spawn it from another thread, so that
+        // it joins the global queue like tasks woken by a commit, not a worker's local queue, which has
+        // priority.
         let runtime = self.runtime.clone();
         self.runtime.spawn_blocking(move || {
             let (passed, wait) = mpsc::channel::<()>();

@@ -123,7 +123,7 @@ impl PeerServer {
                 Mode::Rpc => self.serve_rpc(frames, hello.from).await,
                 Mode::Append => self.serve_append(frames).await,
                 Mode::Snapshot => self.serve_snapshot(frames, hello.from).await,
-                // No buffered bytes are lost here, since the peer waits for our welcome before sending.
+                // `into_inner` drops the read buffer, which is empty: the peer waits for our welcome.
                 Mode::Channel => match self.replica.channel_handler.get() {
                     Some(handler) => handler(frames.into_inner()).map(Ok).await,
                     None => Err(io::Error::other("no controller serves here yet")),
@@ -131,7 +131,8 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // Poll the certificate check first: it records the greeting, even if the peer closes at once.
+            // Poll the certificate check first. It also records the addresses in the peer's greeting, which
+            // must happen even if the peer closes the connection at once.
             biased;
             refusal = endpoint.until_cert_rejected(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
@@ -160,8 +161,8 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // Have replication send this peer the commit index now, since it waits to apply the
-                    // entry. Skip non-members, to bound memory.
+                    // The peer now waits to apply an entry, so have replication send it the commit index at
+                    // once. Skip non-members, since `hurries` allocates memory for each id.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }
@@ -308,8 +309,8 @@ impl PeerServer {
             }
             Ok::<(), io::Error>(())
         };
-        // Once the leader stops sending, finish writing the pending responses. If the responses end first,
-        // the leader has changed, so drop the remaining requests.
+        // If the reader ends first, the leader has stopped sending, so write the pending responses. If the
+        // writer ends first, the leader has changed, so drop the remaining requests.
         let mut reader = std::pin::pin!(reader);
         let mut writer = std::pin::pin!(writer);
         tokio::select! {

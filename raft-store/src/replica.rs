@@ -42,7 +42,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A member counts as unreachable if its last reply is this many times older than a healthy member's can be.
+/// A member counts as unreachable once its last reply is older than this multiple of the normal maximum age.
 const IN_TOUCH_FACTOR: u32 = 4;
 
 pub type Metrics = RaftMetrics<TypeConfig>;
@@ -146,7 +146,6 @@ pub async fn until_acknowledged<E: Elector>(elector: &E, within: Duration) {
     }
 }
 
-/// Converts openraft's result of a write into the proposer's result.
 pub fn answer_to<C: RaftTypeConfig<R = Response>>(
     written: Result<ClientWriteResponse<C>, RaftError<C, ClientWriteError<C>>>,
 ) -> Result<Answer, ProposeRefusal> {
@@ -201,8 +200,8 @@ impl Replica {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Returns the current cluster time on this replica as the leader of `term`. Never returns less than the
-    /// last applied entry's time, since the leader's clock starts only with the term's first entry.
+    /// Returns the current cluster time on this replica as the leader of `term`. A leader's clock starts only
+    /// with its term's first entry, so the last applied entry's time serves as a lower bound.
     pub fn now_ms(&self, term: u64) -> u64 {
         self.stamper.now_ms(term).unwrap_or(0).max(self.applied.borrow().cluster_time_ms)
     }
@@ -231,7 +230,6 @@ impl Replica {
         self.answers_within(metrics, id, self.election.recent(id) * IN_TOUCH_FACTOR)
     }
 
-    /// Returns an error message if this member was removed from the cluster.
     pub fn removed(&self) -> Option<String> {
         self.endpoint
             .membership

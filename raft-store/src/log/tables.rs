@@ -76,7 +76,6 @@ pub fn read_meta<T: Format>(db: &DB, key: &[u8]) -> io::Result<Option<T>> {
     bytes.map(|bytes| decode(&bytes).map_err(io_error)).transpose()
 }
 
-/// Writes and syncs a row of the meta table.
 pub fn write_meta(db: &DB, key: &[u8], value: &impl SameAtAllLevels) -> io::Result<()> {
     db.put_cf_opt(table(db, CF_META)?, key, encode(value), &synced()).map_err(io_error)
 }

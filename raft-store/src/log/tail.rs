@@ -27,7 +27,6 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Returns the first unpurged index at or after `start`.
     pub fn first_unpurged(&self, start: u64) -> u64 {
         self.purged.map_or(start, |purged| start.max(purged.index + 1))
     }

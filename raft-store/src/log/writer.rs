@@ -62,7 +62,6 @@ impl Op {
     }
 }
 
-/// The state that the writer thread shares with the log's callers.
 pub struct LogInner {
     pub db: Database,
     /// The bytes of entries appended since the log was opened.
@@ -130,7 +129,7 @@ pub fn write_batch(
             Op::Append { last, callback, .. } => {
                 if result.is_ok() {
                     let mut tail = shared.tail();
-                    // Cap `flushed` at the log's end, since a queued truncation may have shortened the log.
+                    // Advance `flushed` at most to the log's end, which a queued truncation may have moved.
                     tail.flushed = tail.flushed.max(last.min(tail.next_index().saturating_sub(1)));
                     tail.evict();
                 }
@@ -176,13 +175,13 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
             Op::Stop => {}
         }
     }
-    // Never write without a sync. A later write could reach the disk first, and the resulting hole in the WAL
-    // would be indistinguishable from corruption.
+    // Skip a batch that has nothing to sync, rather than write it unsynced. A later write could reach the
+    // disk first, and the resulting hole in the WAL would look like corruption.
     if !sync {
         return Ok(());
     }
     // Store the commit index with this batch, as a hint for the next startup. It may be past the entries on
-    // disk, but never names a conflicting entry, because callers wait until a truncation is written.
+    // disk, but never covers one that awaits truncation, since callers wait until a truncation is written.
     if let Some(committed) = shared.tail().committed {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }

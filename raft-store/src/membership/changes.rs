@@ -89,8 +89,8 @@ pub async fn change_if_leader(replica: &Replica, change: MemberChange) -> Result
     if metrics.committed_membership_config.log_id() != effective.log_id() {
         return Err(MemberError::Busy("the last membership change is not committed yet".into()));
     }
-    // Wait until the current membership is applied, so that the record of used member ids includes it. To add
-    // a member, wait for the whole log: a recent entry may raise the format level that it must support.
+    // Wait until the current membership is applied, so that its ids are recorded as used. To add a member,
+    // wait for the whole log, since a recent entry may raise the format level that the member must support.
     let adds = match &change {
         MemberChange::Add { .. } => true,
         MemberChange::Move { id, .. } => effective.membership().get_node(id).is_none(),
@@ -122,7 +122,6 @@ pub async fn change_if_leader(replica: &Replica, change: MemberChange) -> Result
     }
 }
 
-/// The current membership, to which a change is applied.
 struct Present<'a> {
     replica: &'a Replica,
     nodes: BTreeMap<u64, Member>,
@@ -199,7 +198,7 @@ impl Present<'_> {
         if peer_listen.ip().to_canonical().is_loopback()
             && let Some(own) = self.nodes.get(&replica.id())
         {
-            // Dial this member's own name only to cache its addresses, which the loopback check below reads.
+            // Connect to this member's own address only to cache its DNS result for the check below.
             let _ = check_addr_reaches(replica, replica.id(), own).await;
         }
         let members = self.nodes.iter().map(|(id, node)| MemberAddresses {
@@ -229,7 +228,7 @@ impl Present<'_> {
         // Keep the recorded disk identity, so that only this same member can answer at the new address.
         let node = Member { peer_addr, identity: known.identity };
         let reached = match id == self.replica.id() {
-            // A member cannot dial itself, so ask the process at the address for its identity instead.
+            // `dial` works only for other members, so just check that the address leads to this disk.
             true => check_addr_reaches(self.replica, id, &node).await.map_err(|error| error.to_string()),
             false => dial(&self.replica.endpoint, id, &node, Mode::Rpc).await.map(drop),
         };
@@ -355,7 +354,7 @@ pub async fn write(
         Ok(Ok(())) => Ok(()),
         Err(_) => Err(MemberError::OutcomeUnknown("it was not committed in time".into())),
         Ok(Err(RaftError::APIError(error))) => Err(match error {
-            // The joint membership may already be committed. If so, the next leader completes the change.
+            // Leadership was lost. The next leader finishes the change if its first step was committed.
             ClientWriteError::ForwardToLeader(_) => MemberError::NotLeader,
             ClientWriteError::LogEntryDiscarded(_) => {
                 MemberError::OutcomeUnknown("the leader changed in the meantime".into())

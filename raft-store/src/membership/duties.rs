@@ -135,9 +135,9 @@ async fn do_duties(replica: &Replica) {
     }
 }
 
-/// Waits until a learner has caught up, and returns true. Returns false at once if there is no learner, so
-/// that appends do not wake this task. Also returns false if a learner has already caught up, so that a
-/// refused promotion causes no busy loop.
+/// Waits until a learner is ready for promotion, and returns true. Returns false at once if there is no
+/// learner, so that appends do not wake this task. Also returns false at once if a learner is ready already,
+/// since the caller would otherwise retry a refused promotion in a busy loop.
 async fn learner_catches_up(replica: &Replica) -> bool {
     let is_due = |now: &RaftMetrics<TypeConfig>| {
         matches!(next_of(now, &|id| replica.answers(now, id)), DutyStep::Promote(_))

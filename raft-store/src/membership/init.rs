@@ -49,7 +49,6 @@ impl InitRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialised {
     pub cluster_id: String,
-    /// The members' peer addresses, by id.
     pub members: BTreeMap<u64, String>,
 }
 
@@ -120,8 +119,8 @@ fn own_position(own: DiskIdentity, members: &[String], answers: &[Identified]) -
     })
 }
 
-/// Returns the highest format level that all members support. A retried init keeps the level at which it has
-/// `begun`, since members that already got their ids have stored that level and may lead first.
+/// Returns the highest format level that all members support. A retry keeps `begun`, the level of the first
+/// attempt, since members that got their ids then have stored it, and one of them may lead first.
 fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32, InitError> {
     let known = members.iter().map(|(_, versions)| versions.format_level_max);
     let level = begun.unwrap_or_else(|| known.fold(FORMAT_LEVEL_MAX, u32::min));
@@ -143,7 +142,6 @@ fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32,
     ))
 }
 
-/// Fails if the member at `addr` already has a cluster id or member id other than `wanted`.
 fn check_same_naming(addr: &str, held: Option<&Naming>, wanted: &Naming) -> Result<(), InitError> {
     let Some(held) = held.filter(|held| !held.is_same_member(wanted)) else { return Ok(()) };
     let to = match &held.founding {

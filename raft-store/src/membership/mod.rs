@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   waiting process ──Add: committed──▶ learner ──caught up──▶ joint ──▶ voter ──Remove──▶ joint ──▶ removed,
-//!   (waiting, naming)      its disk named     │  (by the leader's look)    ▲                          its id used forever
+//!   (no member id)         disk gets its id   │  (the leader promotes it)  ▲            (id never reused)
 //!                                             └──────────Remove────────────┴── Move: another address, the same disk
 //! ```
 //!
 //! *Ids belong to disks.* The membership records each member's disk identity, which never changes. A new
 //! member gets an unused id: the next, unless the operator chooses one. A retry with the same disk gives the
-//! same id. The disk is named only once the entry that adds it is committed ([`crate::transport::client`]),
-//! because an uncommitted entry may be truncated and its id reassigned.
+//! same id. The new member is told its id only once the entry that adds it is committed
+//! ([`crate::transport::client`]), because an uncommitted entry may be truncated and its id reassigned.
 //!
 //! *Changes survive a change of leader*, because their whole state is in the log's membership entries. Every
 //! leader promotes each learner that has caught up, provided that enough voters respond without it, and

@@ -78,8 +78,9 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
     }
 }
 
-/// Asks `members` to try the address in `change`. Silence is not an objection, so that a cluster with a dead
-/// member can be repaired. Returns a result if a member has meanwhile become the leader and made the change.
+/// Asks `members` to connect to the address in `change`, and fails if one cannot. A silent member is ignored,
+/// so that a cluster with a dead member can be repaired. Returns `Some` if one of them has meanwhile become
+/// the leader and made the change.
 pub async fn ask_followers(
     replica: &Replica,
     members: Vec<u64>,
@@ -138,7 +139,7 @@ async fn own_problem(replica: &Replica) -> Option<String> {
         return None;
     }
     let node = replica.endpoint.membership.member(replica.id())?;
-    // Ignore a refused certificate: it is not the address's fault, and the peers report it.
+    // Report only network errors. A refused certificate is not the address's fault, and peers report it.
     let Err(OpenError::Network(why)) = check_addr_reaches(replica, replica.id(), &node).await else {
         return None;
     };
@@ -170,7 +171,7 @@ pub async fn watch_peers(replica: Arc<Replica>) {
                         first.pulse.number != last.pulse.number && !last.is_narrow
                     });
                     let problem = is_running.then(|| Problem::NoNewConnection { from: replica.id(), why });
-                    // Record the failure, unless the member has answered any connection since `first_dial`.
+                    // `dialled` ignores this result if it has one for the member newer than `first_dial`.
                     endpoint.contacts.dialled(id, first_dial, problem);
                 }
             }

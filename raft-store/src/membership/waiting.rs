@@ -106,7 +106,8 @@ impl Waiting {
         Ok(Some(Self { shared }))
     }
 
-    /// Returns a weak handle, for requests that may still run when this process becomes a member.
+    /// Returns a handle that does not keep the data directory open, so that a request that holds it does not
+    /// keep this process from becoming a member.
     pub fn downgrade(&self) -> WeakWaiting {
         WeakWaiting { shared: Arc::downgrade(&self.shared) }
     }

@@ -81,7 +81,6 @@ impl Lane {
         }
     }
 
-    /// Returns the lane of one command in a drone's batch.
     pub fn of_drone(command: &FromDrone) -> Self {
         match command {
             FromDrone::Renew(_) | FromDrone::RenewAndJoin(_) | FromDrone::RenewRound { .. } => Self::Renewals,

@@ -25,7 +25,7 @@ where
     if response.vote_granted || response.vote == own {
         return Ok(response);
     }
-    // Retry with the vote from the response. `own` came from metrics, which lag until a vote is synced.
+    // `own` was stale, since metrics lag until a vote is synced. Retry with the vote from the response.
     request.leadership_transfer_from = Some(response.vote);
     raft.vote(request).await
 }

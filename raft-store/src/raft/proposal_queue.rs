@@ -18,7 +18,7 @@ const QUEUE_MAX: usize = 4096;
 /// overlap if commits are slow, and lets a deposed leader refuse new proposals while its last group hangs.
 pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// A group of this many proposals indicates load, so that more are likely to follow.
+/// After a group of at least this many proposals, the queue expects more, and yields so that they can arrive.
 const BUSY_GROUP_PROPOSALS: usize = 5;
 
 pub type Responder = ProposalResponder<ClientWriteResult<TypeConfig>>;
@@ -109,8 +109,8 @@ impl Groups {
     }
 }
 
-/// Yields to openraft and then to other threads, so that on a busy CPU their proposals join the next group.
-/// Returns at once if a core is free, and otherwise costs up to one time slice.
+/// Yields to openraft's task and then to other threads, so that on a busy CPU their proposals join the next
+/// group. This takes no time if no thread is waiting for a core, and otherwise up to one time slice.
 async fn yield_to_proposers() {
     tokio::task::yield_now().await;
     std::thread::yield_now();

@@ -9,7 +9,8 @@ pub struct ProposalResponder<T> {
     pub result: oneshot::Sender<T>,
     /// Dropped when the entry is committed or abandoned.
     pub until_commit: Option<oneshot::Sender<()>>,
-    /// Held until the entry is applied or abandoned, even if its proposer was cancelled.
+    /// The proposal's share of its lane's byte limit. It is held until the entry is applied or abandoned,
+    /// even if the proposer was cancelled.
     pub _slot: Option<Slot>,
 }
 

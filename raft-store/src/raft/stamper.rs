@@ -86,8 +86,9 @@ impl Stamper {
         clock.stamp(term, now_ms, logged, leaderless_ms)
     }
 
-    /// Returns how long this node had no leader before it began to lead `term`, or `None` if it has never
-    /// known one. The first call in a term takes the measurement, so it must precede [`Self::led_quorum`].
+    /// Returns how long this node had no leader before it began to lead `term`, or `None` if it never knew
+    /// one. The first call in a term measures this, so it must precede [`Self::led_quorum`], which resets the
+    /// timer.
     pub fn term_began(&self, term: u64) -> Option<u64> {
         let mut outage = self.outage.lock();
         match *outage {
@@ -109,8 +110,9 @@ impl Stamper {
     /// Returns the cluster time at which `term` began, and how long this node had no leader before that.
     /// Returns `None` unless `term` is the last term in which this node has stamped an entry.
     ///
-    /// A leaderless period counts even if it has just ended: when a partition heals, the old leader's delayed
-    /// messages arrive just before the election. The caller checks the result against the last entry's time.
+    /// A period without a leader counts even if a leader's message ended it a moment ago: when a partition
+    /// heals, the old leader's delayed messages arrive just before the election, and would hide the outage.
+    /// The caller checks the period against the time of the last log entry.
     pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
         let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;
         let now_ms = (self.boot_ms)();
@@ -119,9 +121,10 @@ impl Stamper {
         Some((self.clock.lock().base_ms(term)?, leaderless_ms))
     }
 
-    /// Records that this node leads `term` with a quorum. Call it at least once per election timeout. A long
+    /// Records that this node leads `term` with a quorum. Call it at least once per election timeout: a long
     /// gap between calls counts as an outage, since a leader can keep its term through a partition or a
-    /// pause. So does a gap across a re-election, unless this node has heard from another leader meanwhile.
+    /// pause. The two calls may be in different terms, unless this node has heard from another leader in
+    /// between.
     pub fn led_quorum(&self, term: u64, wall_ms: u64, election_timeout_ms: u64) {
         self.term_began(term);
         let boot_ms = (self.boot_ms)();
@@ -146,7 +149,7 @@ impl Stamper {
         *self.quorum.lock() = None;
         let now_ms = (self.boot_ms)();
         let before_ms = self.leader_heard_boot_ms.swap(now_ms, Ordering::AcqRel);
-        // Record a long period without a leader. If none was heard since startup, count it from boot time 0.
+        // Record the time since the last leader was heard if it is long, or since boot if none was heard.
         if before_ms == 0 || now_ms.saturating_sub(before_ms) >= OUTAGE_MS_MIN {
             *self.silence.lock() = Some(before_ms..now_ms);
         }

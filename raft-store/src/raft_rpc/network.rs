@@ -156,12 +156,12 @@ impl Pipeline {
         let mut timeout = election.timing.lease();
         let mut next = tokio::time::timeout(timeout, self.replies.next()).await;
         if next.is_err() {
-            // Wait longer for the reply. A new connection would repeat TCP's slow start, and time out too.
+            // Wait longer. A retry on a new connection would repeat TCP's slow start, and time out too.
             let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
         }
-        // Keep waiting while a large append is still being sent over a slow link. Every retry would take as
-        // long, so the member would never catch up.
+        // Keep waiting while the socket is still sending a large append over a slow link. A retry would be
+        // just as slow and time out again, so the member would never catch up.
         let more = election.timing.probe();
         while next.is_err() && is_sending(self.socket, more) {
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);

@@ -1,8 +1,8 @@
 //! An open database that any thread may drop at any time.
 //!
-//! Several threads share a database, and the last one closes it. Closing locks RocksDB's global mutexes,
-//! which aborts the process once C++ has destroyed them at exit. So exit waits for a close in progress, and
-//! databases dropped later stay open, as in a crash.
+//! Several threads share a database, and the last one closes it. Closing uses RocksDB's global mutexes. C++
+//! destroys those at process exit, and using them afterwards aborts the process. So exit waits for a close in
+//! progress, and a database that is dropped later is left unclosed, as in a crash.
 
 use rocksdb::DB;
 use std::mem::ManuallyDrop;

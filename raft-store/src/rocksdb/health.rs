@@ -43,7 +43,7 @@ pub fn with_damaged_table(db: &DB, error: rocksdb::Error) -> io::Error {
 pub fn check_tables(db: &DB, dir: &Path, pause: &mut impl FnMut() -> bool) -> io::Result<()> {
     for table in db.live_files().map_err(io::Error::other)? {
         match check_table(&dir.join(table.name.trim_start_matches('/'))) {
-            // Skip a file that a compaction has just deleted. RocksDB would not open if a live one was gone.
+            // A compaction has just deleted the file. Had it been lost, RocksDB would have failed to open.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             checked => checked?,
         }

@@ -32,7 +32,8 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     // Use one flush thread and two compaction threads per process. Each database runs one compaction at a
     // time, so the log's database is compacted even during a long compaction of the state's.
     options.increase_parallelism(2);
-    // No rate limiter: it waits by the wall clock, so setting the clock back would stop flushes that long.
+    // Smooth out writes with small syncs. RocksDB's rate limiter is not used: it waits by the wall clock, so
+    // setting the clock back would stop flushes for that long.
     options.set_bytes_per_sync(WRITE_BACK_BYTES as u64);
     options.set_writable_file_max_buffer_size(WRITE_BACK_BYTES as u64);
     // The `rocksdb` crate has no setter for this option.

@@ -28,8 +28,8 @@ const LAST_BYTE_FACTOR: u32 = 0x6b90_83d9;
 const RESTARTS_FLAGS: u32 = 0xf000_0000;
 /// The largest metadata block that is read. It fits the index or filter of a table of many GiB.
 const BLOCK_BYTES_MAX: u64 = 1 << 30;
-/// The limits on a table file's count of metadata blocks, usually about five, and on their names' length.
-/// Without the limits, shared name prefixes and overlapping blocks could make the check quadratic.
+/// Limits on how many metadata blocks a table file lists (usually about five), and on their names' length. A
+/// corrupt file could otherwise take quadratic time, through shared name prefixes or overlapping blocks.
 const BLOCKS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
 

@@ -37,7 +37,8 @@ const ZEROES_MIN: usize = 16;
 
 /// Most bytes that RocksDB adds to a manifest under one sync, besides an atomic flush.
 const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
-/// Most bytes that one sync adds to a manifest during an atomic flush, which records two keys per table file.
+/// Most bytes that one sync adds to a manifest during an atomic flush. That is more, since the flush records
+/// the first and the last key of each new table file.
 const MANIFEST_FLUSH_BYTES_MAX: usize = 2 * BLOCK;
 /// `kInAtomicGroup` as a varint. Each record of an atomic flush ends with it and the number of records left.
 const ATOMIC_GROUP_TAG: [u8; 2] = [0xac, 0x02];
@@ -117,7 +118,8 @@ pub fn examine(content: &[u8]) -> Result<Found, String> {
 /// Classifies the broken fragment at `at`, of the record that begins at `record`, as torn or damaged.
 fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     let block_end = (at / BLOCK + 1) * BLOCK;
-    // Look for a later record. If there is one, the broken record was synced, so it is damaged, not torn.
+    // Look for a later record. Each write is synced before the next begins, so if there is one, the broken
+    // record was once complete on disk, and is damaged rather than torn.
     let mut block = block_end;
     while block < content.len() {
         let mut inside = block;
@@ -153,7 +155,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     if !lost_page && (!short || at + HEADER + len > block_end) {
         return Err(format!("the checksum of the record at offset {record} does not match"));
     }
-    // If the checksum matches at another length, the length field is corrupt and the write is not torn.
+    // If the checksum matches at another length, the length field is corrupt. No write was interrupted.
     let crc = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
     let payload = &rest[HEADER..rest.len().min(block_end - at)];
     let mut running = crc32c::crc32c(&header[6..]);
@@ -166,8 +168,8 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     Ok(Found::Torn(record))
 }
 
-/// Returns whether the last page is all zeroes, and no single bit flip explains the broken fragment at `at`.
-/// This catches a lost last page that is shorter than [`ZEROES_MIN`].
+/// Returns whether the file's last 4 KiB page never reached the disk: it is all zeroes, and no single flipped
+/// bit explains the bad fragment at `at`. This catches a last page shorter than [`ZEROES_MIN`].
 fn is_last_page_lost(content: &[u8], at: usize) -> bool {
     let last_page = (content.len() - 1) / PAGE * PAGE;
     let block = at / BLOCK * BLOCK;
@@ -212,8 +214,8 @@ fn lost_pages(content: &[u8], at: usize) -> impl Iterator<Item = Range<usize>> {
         .filter(|range| content[range.clone()].iter().all(|byte| *byte == 0))
 }
 
-/// Finds a single bit that repairs the first broken fragment, within a run of zeroes that is too short to
-/// count as a lost page. Returns the byte's offset and its correct value.
+/// Looks for one bit which, if set, makes the first bad fragment's checksum match. Searches only runs of
+/// zeroes that are too short to count as an unwritten page. Returns the byte's offset and correct value.
 fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
     let at = first_broken(content)?;
     lost_pages(content, at)
@@ -221,8 +223,8 @@ fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
         .find_map(|page| flipped_bit(content, at, page))
 }
 
-/// Repairs fragments whose checksum matches once one bit is set in a short run of zeroes. The cause may be a
-/// lost page or a bit flip, but in both cases the checksum shows what was written.
+/// Repairs `file` where setting one bit in a short run of zeroes makes a fragment's checksum match. Whether
+/// the bit flipped or its page never reached the disk, the checksum shows what was written.
 fn restore_lost_bits(file: &Path) -> io::Result<()> {
     let mut content = fs::read(file)?;
     while let Some((at, value)) = lost_bit(&content) {
@@ -323,7 +325,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     let current = dir.join("CURRENT");
     let manifest = match fs::read_to_string(&current) {
         Ok(text) => text,
-        // Allow a missing `CURRENT` file only if there is no data, as after an interrupted first start.
+        // `CURRENT` names the manifest. It may be missing only without data, as after an aborted first start.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if tables || !wals.is_empty() {
                 Err(damage(&current, "it is missing, though the database is there"))
