@@ -27,7 +27,6 @@ impl LedTerm {
     }
 }
 
-/// Stamps entries with the cluster time while this node is the leader.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterClock {
     led: Option<LedTerm>,

@@ -37,14 +37,13 @@ pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
 pub const FORMAT_LEVEL_FIRST: u32 = 1;
 /// The lowest format level at which a cluster serves requests. A cluster below it raises its level first.
 pub const FORMAT_LEVEL_MIN: u32 = 6;
-/// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 7;
 /// From this level on, a restored cluster stops when it learns that the original cluster is still serving.
 pub const FORMAT_LEVEL_YIELDS: u32 = 7;
 /// From this level on, starting a key that has files is refused unless the request asks for files.
 pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
-/// From this level on, a key's files can be rolled back after its first start with a new template version,
-/// even if they were imported or restored. A pending rollback is cleared only by restoring the earlier files.
+/// From this level on, a key's files can be rolled back after a failed first start with a template version,
+/// even if they were imported or restored. The key cannot start again until its files have been restored.
 pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
 /// From this level on, access tokens can have the role `lock`.
 pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;
@@ -63,7 +62,6 @@ const VERSION: u8 = 1;
 pub const UNKNOWN_FIELD: &str = "an unknown field";
 /// Most memory that decoding one value may allocate. Without it a damaged length could abort the process.
 pub const DECODED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The allocation limit of [`decode_small`].
 const SMALL_BYTES_MAX: usize = 1024 * 1024;
 const CONFIG: Configuration<LittleEndian, Varint, Limit<DECODED_BYTES_MAX>> =
     standard().with_limit::<DECODED_BYTES_MAX>();
@@ -82,7 +80,6 @@ pub trait Format: Sized {
     fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError>;
 }
 
-/// A [`Format`] that has had one layout only.
 pub trait OneVersion: Encode + Decode<()> {}
 
 /// A [`Format`] whose encoding does not depend on the format level.
@@ -170,7 +167,6 @@ fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usi
     }
 }
 
-/// Returns the error for a version byte that this program does not know.
 pub fn newer(version: u8) -> StateError {
     unknown(format!("version {version}"))
 }

@@ -80,7 +80,6 @@ use crate::row_keys;
 use crate::state_error::{StateError, damaged};
 use std::collections::BTreeMap;
 
-/// Defines [`Table`] from the variant, number and name of each table.
 macro_rules! tables {
     ($($table:ident = $number:literal => $name:literal,)+) => {
         /// A table of the state, stored as a RocksDB column family.
@@ -91,7 +90,6 @@ macro_rules! tables {
         }
 
         impl Table {
-            /// All tables, in the order of their numbers.
             pub const ALL: [Table; [$($name),+].len()] = [$(Table::$table),+];
 
             pub fn name(self) -> &'static str {
@@ -175,7 +173,6 @@ pub fn format_level(row: Option<&[u8]>) -> Result<u32, StateError> {
     row.try_into().map(u32::from_be_bytes).map_err(|_| damaged("the format level is no number"))
 }
 
-/// A row's key and value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
 /// Read access to a state to which entries may be applied between two reads.

@@ -10,17 +10,20 @@ pub const CHECKSUM_EVERY: u64 = 16;
 /// Published checksums are kept in levels. Each level keeps the newest [`CHECKSUMS_PER_LEVEL`] multiples of its spacing,
 /// which is [`CHECKSUM_EVERY`] on the first level and grows by this factor from level to level.
 pub const CHECKSUM_LEVEL_FACTOR: u64 = 16;
-/// The number of checksum retention tiers. They span the newest 256 entries in steps of 16, up to the newest
-/// million in steps of 65,536, so replicas share indexes even if one is two snapshot intervals behind.
+/// The number of tiers of kept checksums. The first covers the last 256 log entries in steps of 16, and the
+/// last covers a million in steps of 65,536. So two replicas have a checksum for a common index, even if one
+/// is two snapshot intervals behind.
 pub const CHECKSUM_LEVELS: u32 = 4;
 pub const CHECKSUMS_PER_LEVEL: u64 = 16;
 /// Most checksums that are kept: all levels, one on which replicas differ, and one that an operator accepted.
 pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL as usize + 2;
 /// Most checksums in the record of a disagreement between replicas, which has one per member.
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
-/// How many outages are remembered. A restored copy replaces this cluster only if it was made during one.
+/// How many outages are remembered. A cluster restored from this one's backup replaces this one only if the
+/// restore happened during a remembered outage.
 pub const OUTAGES_KEPT: usize = 16;
-/// Maximum number of restored copies that a cluster remembers having judged. It exceeds the member limit.
+/// For how many clusters restored from its backups a cluster remembers that it has decided which of the two
+/// keeps serving. This is more than the number of members that a cluster can have.
 pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. At the limit, a leader accepts only an id adjacent to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;

@@ -49,7 +49,6 @@ impl MemberIdsRecord {
         });
     }
 
-    /// Returns the largest id that was ever used, or 0.
     pub fn largest(&self) -> u64 {
         self.ranges.last().map_or(0, |(_, last)| *last)
     }

@@ -63,7 +63,7 @@ pub struct ProgressRecord {
     pub idempotency_records: u64,
     /// How many caller-supplied backend ids and subdomains are remembered as used.
     pub supplied_ids: u64,
-    /// The last drone id that was assigned. Ids begin at 1.
+    /// The id that the newest drone got when it first registered. Ids begin at 1.
     pub last_drone_id: i32,
     /// How many key events were ever recorded, which is also the number of the next one.
     pub key_events: u64,
@@ -113,7 +113,6 @@ pub struct RestoredRecord {
     pub index: u64,
     pub lease: LeaseConfig,
     pub terminated_keep_ms: u64,
-    /// The capacity of the ring buffer `key_events`.
     pub key_events_kept: u32,
     /// How long acquisitions are refused after the cluster is formed. At least the old cluster's longest ttl,
     /// so that all of its backends have ended.

@@ -32,8 +32,8 @@ pub const FORMAT_LEVEL_SITES: u32 = 3;
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
 /// From this level on, one write can renew all of a drone's keys that have the same ttl.
 pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
-/// From this level on, after a restored cluster takes over a file store, a key waits until the drone that
-/// last wrote its files has uploaded them. If it starts without them, a possible loss is recorded.
+/// From this level on, when a cluster restored from backup becomes a file store's owner, a key waits for the
+/// drone that last wrote its files to upload them. Starting without them records a possible loss.
 pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
@@ -67,7 +67,7 @@ pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
 pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
 /// From this level on, a start can have `drain_seconds`.
 pub const FORMAT_LEVEL_DRAIN_TIMEOUT: u32 = 5;
-/// From this level on, a start can have `probe_as_visitor`.
+/// From this level on, HTTP health checks can imitate a visitor's request (`probe_as_visitor`).
 pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
 /// From this level on, a key's deletion is recorded, so that drones can archive backends' output by key.
 pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
@@ -75,20 +75,23 @@ pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
 pub const FORMAT_LEVEL_TLS: u32 = 5;
 /// From this level on, a template can have code.
 pub const FORMAT_LEVEL_CODE: u32 = 5;
-/// From this level on, a key's files are saved before any change of template version, not only a trial run.
+/// From this level on, every change of a key's template version waits for its files to be saved. Below it,
+/// only a start that tests an unreleased version waits.
 pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
 /// From this level on, a lock's holder can be told to stop, and can declare that it releases the lock itself.
 pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
-/// From this level on, an always-running key can be locked to restore its files, if it is paused or has none.
+/// From this level on, a key that the leader keeps running can be locked to restore its files, if a restore
+/// already blocks its starts or if it has no files in the store.
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
-/// From this level on, a cluster records its outages, and stops when a restored copy has replaced it.
+/// From this level on, a cluster records its outages, and stops if one restored from its backup replaces it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
 /// From this level on, each key with files tracks its template version, and version changes can be undone.
 pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
 /// From this level on, host names' DNS is monitored, and failed certificate orders are retried within limits.
 pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
 
-/// Raises a backup's format `level`, if necessary, to the first level that supports per-key ttls.
+/// Returns the format level for restoring a backup of `level` with a maximum ttl (ceiling) above the default
+/// ttl. That needs at least the first level that supports per-key ttls.
 pub fn with_ceiling(level: u32) -> u32 {
     level.max(FORMAT_LEVEL_OWN_LEASES)
 }

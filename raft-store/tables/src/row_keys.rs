@@ -108,7 +108,6 @@ pub fn after(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-/// Parses the fencing token in the value of an index row.
 pub fn split_token(value: &[u8]) -> Option<FencingToken> {
     split_number(value).map(FencingToken)
 }
@@ -145,7 +144,6 @@ pub fn drone_backend(drone_id: DroneId, backend_id: &str) -> Vec<u8> {
     [&drone_id.0.to_be_bytes(), backend_id.as_bytes()].concat()
 }
 
-/// Extracts the backend id from a row key of `drone_backends`.
 pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
     let (_, id) = key.split_first_chunk::<4>()?;
     std::str::from_utf8(id).ok()

@@ -1,8 +1,9 @@
-//! Decides whether a cluster or its restored copy keeps serving. The loser grants and renews no keys.
+//! Decides whether a cluster, or one restored from its backup, keeps serving. The loser grants and renews
+//! no keys.
 //!
 //! A *successor* is a cluster restored from this one. Only the old cluster decides, once and in its log, so
 //! exactly one keeps serving whatever the clocks say. The successor wins if the old cluster had no leader
-//! with a quorum when the restore was made. Otherwise the old cluster tells the successor to yield.
+//! with a quorum at the time of the restore. Otherwise the old cluster tells the successor to stop serving.
 //!
 //! Wall clocks are checked against a monotonic clock where possible, and in doubt the old cluster wins.
 //! `tests/model/src/successors.rs` has a counterexample for each rule.
@@ -15,8 +16,8 @@ use bincode::{Decode, Encode};
 pub const OUTAGE_MS_MIN: u64 = 10_000;
 /// The minimum length of an outage, in election timeouts. Merely detecting a lost leader takes up to four.
 const OUTAGE_TIMEOUTS_MIN: u64 = 5;
-/// How long a leader may have served after its last entry. An idle leader ticks about every second, and its
-/// recorded wall clock offset can be off by another second.
+/// A margin to subtract from an outage, as the old leader may have served after its last log entry. An idle
+/// leader appends about every second, and its recorded wall clock offset can be off by another second.
 const QUIET_MS_MAX: u64 = 3_000;
 
 impl OneVersion for SuccessorsRecord {}
@@ -28,15 +29,15 @@ pub struct RestoreOrigin {
     pub cluster_id: String,
     /// The id of the cluster that the backup was made of.
     pub from_cluster_id: String,
-    /// The index at which the restored log begins: normally the wall clock of the restore, in microseconds.
+    /// The restored log's first index. A restore normally sets it to its wall clock time in microseconds.
     pub index: u64,
     /// The time since the restore, by the restored cluster's clocks.
     pub ran_ms: u64,
 }
 
 impl RestoreOrigin {
-    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. `wall_ms` and
-    /// `index` both come from the restored cluster's clocks, so skew against the old cluster does no harm.
+    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. The restore's time
+    /// (`index`) and `wall_ms` are both from the restored cluster, so skew against the old one does no harm.
     pub fn aged_by(self, wall_ms: u64) -> Self {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }
@@ -53,9 +54,7 @@ impl RestoreOrigin {
 /// The clock readings at the start of a leader's term, from which it detects an outage.
 #[derive(Debug, Clone, Copy)]
 pub struct TermStart {
-    /// The cluster time at which the term began.
     pub at_ms: u64,
-    /// The new leader's wall clock when the term began.
     pub wall_ms: u64,
     /// The previous leader's wall clock at `at_ms`. Cluster time stands still without a leader.
     pub previous_wall_ms: u64,
@@ -116,23 +115,28 @@ impl Outage {
         })
     }
 
-    /// Returns whether `restore` was made during this outage. `now_ms` and `wall_ms` are the leader's clocks.
+    /// Returns whether the cluster that `restore` describes was restored during this outage. `now_ms` and
+    /// `wall_ms` are this cluster's leader's current cluster time and wall clock.
     fn covers(&self, restore: &RestoreOrigin, now_ms: u64, wall_ms: u64) -> bool {
-        // Subtract the restore's age from the local wall clock, so that clock skew does not matter.
+        // Compute when the restore happened as the local wall clock minus the time since the restore, so that
+        // clock skew between the two clusters does not matter.
         let made_by_ms = wall_ms.saturating_sub(restore.ran_ms);
-        // Also derive the outage's end from its age in cluster time, in case the wall clock was set back.
+        // Compute the outage's end a second way, from the cluster time that has passed since. The recorded
+        // end (`to_wall_ms`) is too late if the wall clock has been set back since.
         let ended_by_ms = wall_ms.saturating_sub(now_ms.saturating_sub(self.ended_at_ms));
         self.from_wall_ms < made_by_ms.min(restore.index / 1000)
             && made_by_ms < ended_by_ms.min(self.to_wall_ms)
     }
 }
 
-/// `meta/successors`: the cluster's outages, and its verdicts on restored copies of it. A restore clears it.
+/// `meta/successors`: the cluster's outages, and whether a cluster that was restored from its backups has
+/// replaced it. A newly restored cluster starts without this record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct SuccessorsRecord {
     /// The last [`OUTAGES_KEPT`] outages, oldest first.
     pub outages: Vec<Outage>,
-    /// The ids of the last [`SUCCESSORS_KEPT`] restored copies that [`Self::judge`] has seen, oldest first.
+    /// The ids of the last [`SUCCESSORS_KEPT`] clusters restored from this one's backups for which
+    /// [`Self::judge`] has decided whether they replace this one, oldest first.
     pub judged: Vec<String>,
     /// The id of the cluster that has replaced this one. While it is set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
@@ -150,8 +154,9 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Marks this cluster as replaced if `successor` was restored from it during an outage. A successor is
-    /// judged only once, so it cannot stop the cluster after a later outage or an operator's resume.
+    /// Marks this cluster as replaced if `successor` was restored from its backup during an outage. This is
+    /// decided only once per successor, so that the same successor cannot stop this cluster after a later
+    /// outage, or after an operator has told this cluster to resume.
     pub fn judge(&mut self, successor: &RestoreOrigin, now_ms: u64, wall_ms: u64) {
         if self.judged.contains(&successor.cluster_id) {
             return;
@@ -162,12 +167,13 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Returns the ids of restored copies that must stop. Empty if one of them has replaced this cluster.
+    /// Returns the ids of the clusters that were restored from this one's backups and must stop, because this
+    /// cluster keeps serving. Empty if another cluster has replaced this one.
     pub fn outlasted(&self) -> &[String] {
         if self.superseded_by.is_none() { &self.judged } else { &[] }
     }
 
-    /// Marks this restored cluster as superseded by `cluster_id`, unless it already is superseded.
+    /// Stops this restored cluster in favor of `cluster_id`, unless another cluster has already replaced it.
     pub fn yield_to(&mut self, cluster_id: &str) {
         self.superseded_by.get_or_insert_with(|| cluster_id.to_owned());
     }

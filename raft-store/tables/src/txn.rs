@@ -51,7 +51,6 @@ impl<'a> Txn<'a> {
         Self { base, writes, entry_writes, head: None, tells_renewals: false, wanted }
     }
 
-    /// Begins the next entry, which resets [`Self::entry_writes`].
     pub fn begin_entry(&mut self) {
         let done = std::mem::take(&mut self.entry_writes);
         if self.writes.is_empty() {

@@ -52,7 +52,6 @@ impl<R: ReadState> View<R> {
         self.count(Table::Meta, row_keys::FORMAT_SINCE, "the index of a format level is no number")
     }
 
-    /// Returns the cluster's record, or `None` until the cluster is formed.
     pub fn cluster(&self) -> Result<Option<ClusterRecord>, StateError> {
         self.read(Table::Meta, row_keys::CLUSTER)
     }
@@ -89,7 +88,7 @@ pub fn text(bytes: Vec<u8>) -> Result<String, StateError> {
     String::from_utf8(bytes).map_err(|_| damaged("a name is not UTF-8"))
 }
 
-/// Parses a row key `{namespace}\0{name}` into a key without a tag.
+/// Parses a row key `{namespace}\0{name}`. Row keys do not store the key's tag, so the result's is empty.
 pub fn key_of(row: impl AsRef<[u8]>) -> Result<KeyConfig, StateError> {
     Ok(row_keys::split_key(row.as_ref()).ok_or_else(|| damaged("the name of a key"))?.with_tag(""))
 }

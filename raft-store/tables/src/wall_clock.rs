@@ -32,7 +32,8 @@ impl WallClockRecord {
         if offsets.last().is_some_and(|(_, last_ms)| last_ms.abs_diff(offset_ms) <= TOLERANCE_MS) {
             return false;
         }
-        // Evict the smallest change of offset, so that elections and drift do not displace a long outage.
+        // If the history is full, evict the offset that differs least from the one before it. Small steps
+        // from elections and clock drift then cannot displace the large step of a long outage.
         if offsets.len() >= OFFSETS_MAX
             && let Some(at) = (1..offsets.len()).min_by_key(|at| offsets[*at].1.abs_diff(offsets[at - 1].1))
         {
@@ -61,7 +62,8 @@ impl<R: ReadState> View<R> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // No record means an offset of 0, but only if the cluster has tracked offsets since it was formed.
+        // With no row stored, cluster time equals the wall clock, unless the cluster was formed at a format
+        // level that did not record offsets or has raised its level since. The offset is then unknown.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }

@@ -39,8 +39,8 @@ pub(super) fn choose_drone(
     Ok(suitable.into_iter().min_by_key(|(order, _)| *order).map(|(_, chosen)| chosen))
 }
 
-/// Handles a `backend` that became ready. Its workload evidently works, so this demotes the drones where the
-/// key just failed, and lifts any demotion of the backend's own drone.
+/// Handles a `backend` that became ready, which shows that its workload works. Drones where the key just
+/// failed are therefore ranked lower for that workload, and the backend's own drone loses any such penalty.
 pub(crate) fn record_start_success(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some(start) = &backend.start else { return Ok(()) };
     let namespace = &backend.key.namespace;

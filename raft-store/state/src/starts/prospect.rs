@@ -1,4 +1,4 @@
-//! Decides whether a key may be started from a template.
+//! Decides whether a key may start from a template, given its holder, its rules and any restart back-off.
 
 use super::commands::Starter;
 use super::version::VersionChoiceReads;

@@ -25,11 +25,9 @@ pub struct Need {
     pub changes_version: bool,
     /// The drone must run with `--isolate-backends`, because the backend has `egress` rules.
     pub needs_isolation: bool,
-    /// The URL of the store that holds the template's code, if it has any.
     pub code_store: Option<String>,
 }
 
-/// The requirements that a key's files place on its drone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilesNeed {
     /// The store that the drone must use. `None` if any store will do.
@@ -39,7 +37,8 @@ pub struct FilesNeed {
     pub is_only_at_home: bool,
     /// The save format that the drone must support.
     pub format: SaveFormat,
-    /// True if the store may have saves newer than the log records, of unknown format, as after a restore.
+    /// True if the store may have saves that the Raft state does not know, as after the cluster was restored
+    /// from a backup. The format of those saves is unknown.
     pub may_have_newer_saves: bool,
     /// The disk space that downloading the files takes.
     pub size: Usage,
@@ -50,7 +49,7 @@ pub struct FilesNeed {
 pub struct Rank {
     /// The drone's self-checks have failed, or no other machine can reach its backends.
     is_unwell: bool,
-    /// The drone would have to download the key's files, or perhaps its code, and cannot use their store.
+    /// The drone reports a problem with the store, and would have to download the key's files or maybe code.
     lacks_store: bool,
     /// The drone reads only save format 1, and the key's saves may be newer. At worst the start fails.
     may_not_read_saves: bool,
@@ -66,8 +65,8 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Returns true if this drone has no known problem, and would rank no worse than `home`, the drone with
-    /// the key's files, if it had the files too.
+    /// Returns true if the key may leave `home`, the drone that has its files, for the drone with this rank:
+    /// that drone has no known problem, and ranks no worse than `home` apart from lacking the files.
     pub fn is_worth_a_move_from(self, home: Self) -> bool {
         let with_files = Self { is_away_from_files: false, ..self };
         !self.is_suspect() && with_files <= home
@@ -150,7 +149,8 @@ impl Need {
             }
         }
         let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
-        // Retest a demoted drone only with a key that has not just failed and is not trying a new version.
+        // A drone is demoted (ranked lower) if this workload failed on it but worked elsewhere. Give it
+        // another chance only with a key that has not just failed and is not trying a new version.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
         let demotion = scheduling.demotion(&self.namespace, &start.workload);
         (has_memory || !scheduling.condition.limits_memory).then(|| Rank {

@@ -26,7 +26,7 @@ pub(crate) fn start_template(
         && let Some(current) = cx.view().template(name)?.filter(|it| !it.template.serves(&key.namespace))
         && await_next_version(cx, key, name, current.version)?
     {
-        // Return `Deferred`, not a refusal: postponing the key wrote to the state, and a refusal must not.
+        // `await_next_version` has changed the state, which a refused command must not, so return `Deferred`.
         return Ok(Err(Deferred));
     }
     let current = match cx.view().start_decision(key, name, &start.by, cx.now_ms)? {
@@ -42,7 +42,7 @@ pub(crate) fn start_template(
         Some((version, template)) => VersionChoice { version, template, kind: ChoiceKind::FirstStart },
         None => cx.view().version_for(key, name, &current, cx.now_ms)?,
     };
-    // Extend the idle limit, so that it cannot end a backend before its trial is over.
+    // If the backend tests an unreleased version, extend its idle limit to outlast the test.
     let watch_seconds = trial.as_ref().map_or(0, |trial| trial.watch_ms / 1000 + TRIAL_IDLE_MARGIN_SECONDS);
     let watch_seconds = u32::try_from(watch_seconds).unwrap_or(u32::MAX);
     let rules = cx.view().key_rules(key.as_name())?;
@@ -80,8 +80,8 @@ pub(crate) fn start_template(
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let acquired = acquire_for_backend(cx, &acquire, Some(from), cause);
-    // If this version may not use the key's files and no other version is on trial, postpone an
-    // always-running key until the template's next version.
+    // If the leader's start failed because this version may not use the key's files, and no other version is
+    // being tested, do not start the key again until the template has a new version.
     if matches!(acquired, Err(CommandError::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles)))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()

@@ -89,7 +89,7 @@ fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -
     Ok((record.is_open || record.is_damaged) && !is_awaited)
 }
 
-/// Records that the key started with its old version instead of `version`, for lack of a final save.
+/// Records that the key stayed on its old version, as no complete save existed to undo `version` with.
 pub(super) fn note_missing_save(cx: &mut Context, key: &KeyConfig, version: u64) -> Result<(), StateError> {
     let note = |versions: &mut KeyVersions| {
         versions.setback.take_if(|setback| setback.version != version);

@@ -7,7 +7,7 @@ use holdfast_types::files::{Generation, Save};
 
 impl OneVersion for KeyVersions {}
 
-/// `key_versions/{namespace}\0{name}`: the version history of a key's files, from format level 6 on.
+/// `key_versions/{namespace}\0{name}`: the template versions that used a key's files, from format level 6 on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyVersions {
     pub template: String,
@@ -54,7 +54,7 @@ pub struct Setback {
     pub cause: String,
     /// The weighted count of the failures so far. A failure on a drone that may be faulty counts less.
     pub strikes: u32,
-    /// True if the key's previous version worked after these failures, which rules out a faulty machine.
+    /// True if the key's previous version worked again after these failures, so the machine was not at fault.
     pub is_confirmed: bool,
 }
 

@@ -39,7 +39,6 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::KeyVersions, &row_keys::key(key.as_name()))
     }
 
-    /// Returns the key's version history, if it belongs to `template`.
     fn key_versions_of(&self, key: &KeyConfig, template: &str) -> Result<Option<KeyVersions>, StateError> {
         Ok(self.key_versions(key)?.filter(|versions| versions.template == template))
     }
@@ -82,7 +81,8 @@ pub impl<R: ReadState> View<R> {
         Ok(is_pinned.then_some((versions.template, pinned)))
     }
 
-    /// Returns up to `limit` pinned keys of a template. A key that runs the version on trial is not pinned.
+    /// Returns up to `limit` keys that stay on a version other than the template's current one, even at their
+    /// next start. Keys on a version that is still being tested do not count.
     fn pinned_keys(
         &self,
         name: &str,
@@ -126,7 +126,6 @@ fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &Temp
     setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }
 
-/// Applies `change` to a key's version history and updates the index.
 pub(crate) fn change_key_versions(
     cx: &mut Context,
     key: &KeyConfig,

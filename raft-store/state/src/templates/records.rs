@@ -47,7 +47,7 @@ pub struct Template {
 }
 
 impl Template {
-    /// Copies `egress` and `key_domain` from the `current` version, for a key that is pinned to this version.
+    /// Returns this version with `egress` and `key_domain` from `current`, for a key that stays on this one.
     /// `namespaces` and `allowed_origins` need no copy, as they are always read from the current version.
     #[must_use]
     pub fn under(self, current: &Self) -> Self {
@@ -60,7 +60,8 @@ impl Template {
         !self.key_env.is_empty() || self.launch.has_secrets()
     }
 
-    /// Returns true if another program could steal the template's secrets by leaving a script in its mount.
+    /// Returns true if the template has secrets and mounts a directory. Another program that writes there
+    /// could leave a script that steals the secrets.
     pub fn has_secrets_and_mount(&self) -> bool {
         self.launch.has_mount() && self.has_secrets()
     }

@@ -73,14 +73,14 @@ pub impl<R: ReadState> View<R> {
         else {
             return Ok(None);
         };
-        // Skip the version on trial if the key has just tried it and is failing, so that it alternates with
-        // the current version. This applies if the trial is open to any key, or if the key was failing before
-        // the trial, since its failures then cannot end the trial.
+        // If the key has just failed with the version being tested, skip that version, so that the key
+        // alternates between it and the current one. Do so only if any key may run the test, or if this key
+        // was already failing before the test, in which case its failures cannot end the test.
         let has_just_tried = self.last_backend(key)?.is_some_and(|(_, last)| {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
         });
-        // Stay on the version on trial if the key has served requests with it, since it cannot go back.
+        // Never skip the version being tested if the key has served requests with it: the key cannot go back.
         let versions: Option<KeyVersions> = self.read(Table::KeyVersions, &row_keys::key(key.as_name()))?;
         let has_served = versions.is_some_and(|versions| versions.served() == Some(trial.version));
         if (has_just_tried && !has_served) || self.template_in(&key.namespace, name)?.is_none() {

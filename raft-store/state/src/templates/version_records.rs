@@ -67,7 +67,6 @@ pub struct Trial {
     pub key: Option<KeyConfig>,
     /// How long a backend must be ready for the version to pass.
     pub watch_ms: u64,
-    /// The backend that is currently trying the version.
     pub backend_id: Option<String>,
     /// The weighted count of the trial's failures. A failure counts less if its drone may be at fault.
     pub strikes: u32,

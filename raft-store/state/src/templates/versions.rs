@@ -64,7 +64,8 @@ fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), State
 }
 
 /// Deletes the `old` versions, but spares up to [`KEYS_VERSIONS_MAX`] that some key last ran successfully.
-/// Over that limit, the oldest without pinned keys go first, since their keys likely work with `current`.
+/// Over that limit, it first deletes the oldest versions that no key has to stay on, since keys that last ran
+/// those are likely to work with `current`.
 fn delete_old_versions(
     cx: &mut Context,
     name: &str,
