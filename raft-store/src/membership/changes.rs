@@ -6,7 +6,7 @@ use super::reachability::{answer_as_follower, ask_followers, check_addr_reaches}
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::election::run::Elector;
 use crate::identity::naming::{CHOSEN_IDS, MEMBERS_MAX};
-use crate::raft::types::{JointChange, LogId, Member};
+use crate::raft::types::{JointChange, LogId, Member, TypeConfig};
 use crate::replica::Replica;
 use crate::transport::client::{Identified, ask, dial};
 use crate::transport::hello::level_error;
@@ -353,19 +353,22 @@ pub async fn write(
     match tokio::time::timeout(STEP_DEADLINE, change_jointly(replica, change, on_top_of)).await {
         Ok(Ok(())) => Ok(()),
         Err(_) => Err(MemberError::OutcomeUnknown("it was not committed in time".into())),
-        Ok(Err(RaftError::APIError(error))) => Err(match error {
-            // Leadership was lost. The next leader finishes the change if its first step was committed.
-            ClientWriteError::ForwardToLeader(_) => MemberError::NotLeader,
-            ClientWriteError::LogEntryDiscarded(_) => {
-                MemberError::OutcomeUnknown("the leader changed in the meantime".into())
-            }
-            ClientWriteError::PreconditionFailed(_)
-            | ClientWriteError::ChangeMembershipError(
-                ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-            ) => MemberError::Busy("another membership change came first".into()),
-            ClientWriteError::ChangeMembershipError(error) => MemberError::Unsafe(error.to_string()),
-        }),
+        Ok(Err(RaftError::APIError(error))) => Err(member_error(error)),
         Ok(Err(RaftError::Fatal(fatal))) => Err(MemberError::Stopped(fatal.to_string())),
+    }
+}
+
+fn member_error(error: ClientWriteError<TypeConfig>) -> MemberError {
+    match error {
+        // The joint configuration may be committed already, and the next leader then finishes the change.
+        ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_) => {
+            MemberError::OutcomeUnknown("the leader changed in the meantime".into())
+        }
+        ClientWriteError::PreconditionFailed(_)
+        | ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+        ) => MemberError::Busy("another membership change came first".into()),
+        ClientWriteError::ChangeMembershipError(error) => MemberError::Unsafe(error.to_string()),
     }
 }
 
@@ -392,6 +395,12 @@ mod tests {
         {
             assert_eq!(settled_voters(effective, committed), [1, 2, 3].into());
         }
+    }
+
+    #[test]
+    fn a_change_during_which_the_leader_steps_down_has_an_unknown_outcome() {
+        let error = member_error(openraft::errors::ForwardToLeader::empty().into());
+        assert!(matches!(error, MemberError::OutcomeUnknown(_)), "{error}");
     }
 
     #[test]
