@@ -44,7 +44,7 @@ pub enum OnLoss {
 pub enum SaveMode {
     /// The proxy holds the response to any request other than GET, HEAD or OPTIONS until the files are saved.
     Response,
-    /// Responses do not wait.
+    /// The proxy holds no response for a save. Files are saved periodically, so a crash can lose writes.
     Interval,
     /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are
     /// saved.
