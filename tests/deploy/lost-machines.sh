@@ -107,7 +107,8 @@ follow 1 operating/backup "Rehearse a restore"
 said 'The backup is usable'
 check "the rehearsal has installed nothing" "$(on 1 'find /etc/holdfast -name machine.json')" ""
 check "the rehearsal has cleaned up" "$(on 1 'find /tmp -maxdepth 1 -name "holdfast-rehearsal-*"')" ""
-EDIT='s/$/ --yes --accept-loss/' follow 1 operating/backup Restore 2
+# A new machine does not know the longest ttl, which is the expiry of the lease above.
+EDIT='s/$/ --yes --accept-loss --quarantine 20s/' follow 1 operating/backup Restore 2
 check "the key has what it had at the last backup" "$(notes on-copy)" "milk eggs bread"
 show 1 'holdfast files history in-backup; holdfast files restore in-backup --save good --restart'
 check "the checkpoint has come through three restores" "$(notes in-backup)" milk
