@@ -24,7 +24,8 @@ const STUCK_FAILURES: u32 = 5;
 struct BacklogEntry {
     /// The replica has all of the key's required saves up to this log index.
     floor: u64,
-    /// The latest log index at which the key's required save was seen to change.
+    /// The log index of the latest known change to the key's required save (the save that replicas must
+    /// hold). The key leaves the backlog once a fetch as of this index or later succeeds.
     index: u64,
     bytes: u64,
     failures: u32,

@@ -26,7 +26,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const TICK: Duration = Duration::from_millis(200);
-/// How often the marker is compared with the disk, and a failed open of the directory is retried.
+/// How often to check that the replica directory's marker file, which holds its id and progress, is still on
+/// disk. Also the pause before retrying a failed open of the directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often changed progress is written to the marker. The write also detects a recovered disk.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);

@@ -51,7 +51,8 @@ pub enum Renewable {
 }
 
 impl Renewable {
-    /// Returns `For` if the key has its own ttl, and `Yes` otherwise. The key is in no renewal round yet.
+    /// Returns the state of a key that may be renewed on its own, outside a renewal round: for `own_ttl_ms`
+    /// if that is set, and otherwise for the cluster's default ttl.
     pub(crate) fn granted(own_ttl_ms: Option<u64>) -> Self {
         own_ttl_ms.map_or(Self::Yes, Self::For)
     }

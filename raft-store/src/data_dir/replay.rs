@@ -57,7 +57,8 @@ pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Pa
     }
 }
 
-/// Calls `visit` on the log entries after `applied` and before index `end`. Later entries cause no error.
+/// Calls `visit` on each log entry after `applied` and before index `end`. Entries from `end` on are not
+/// needed, so a corrupt or missing one there is not an error.
 fn each_entry(
     log_dir: &Path,
     applied: Option<LogId>,

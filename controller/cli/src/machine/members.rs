@@ -28,7 +28,9 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
     let lines = |urls: &[String]| urls.join("\n") + "\n";
     let listed = layout.read(CONTROLLERS)?.map(urls_in).unwrap_or_default();
     let recorded = layout.read(MEMBERS)?.map(urls_in);
-    // Machines set up by version 0.5 or earlier have no `MEMBERS` file, and their list has only members.
+    // `written` is the URLs that Holdfast added earlier (the `MEMBERS` file), plus the current members. A
+    // machine set up by version 0.5 or earlier lacks that file, but its `CONTROLLERS` list has only URLs of
+    // members, so use that list instead.
     let written = MemberUpdate { written: &[], members }.apply_to_list(recorded.as_ref().unwrap_or(&listed));
     let update = MemberUpdate { written: &written, members };
 

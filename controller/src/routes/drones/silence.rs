@@ -16,8 +16,9 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(200);
 /// A heartbeat recorded this soon after a request to declare its drone lost may predate the request.
 const IN_FLIGHT_MS: u64 = 500;
-/// Longest wait for a drone to miss its heartbeats, chosen to fit within a client's timeout. A dead Plane
-/// drone takes longer than this to count as silent.
+/// How long a request to declare a drone lost waits for the drone to miss its heartbeats, before it is
+/// refused. Chosen to fit within a client's timeout. A dead drone that runs Plane's software takes longer
+/// than this to count as silent, so an early request for one is refused.
 const WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, PartialEq, Eq)]

@@ -209,7 +209,9 @@ impl WorkingCopyClose {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
-        // A files record restored from a backup may lack the store's latest save. Commit that save.
+        // A files record restored from a backup may say that the files are still open on this drone, although
+        // a save in the store proves that their writer has finished or been replaced. Commit that save, so
+        // that the record catches up with the store.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
         if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));

@@ -178,7 +178,9 @@ impl Saver {
                 if !is_ours || copy.has_forgotten(logged.record.head) {
                     return Err(Failure::Outdated);
                 }
-                // An adopted backend's files may have been rolled back while no drone ran, so check for that.
+                // A backend adopted from an earlier drone process may have had its working copy rolled back
+                // while no drone ran. Check for that if the last save (`head`) is newer than the save that
+                // the copy's metadata names (`base`), and this process has no record of its own saves.
                 let base = copy.note.as_ref().and_then(|note| note.facts.base);
                 let head = self.logged.insert(logged).record.head_id();
                 let later = head.filter(|_| copy.own_saves.is_none() && base < head);

@@ -101,6 +101,7 @@ fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Tra
             return Ok(false);
         }
     }
-    // The contents match. The directory equals the save if its metadata also leaves the catalog unchanged.
+    // File contents match the save, which leaves the metadata. `apply` copies it into the save's catalog and
+    // returns true if that changed anything. No new chunk is expected, so the callback for one fails.
     Ok(!apply(tracker, catalog, BTreeMap::new(), |_, _| Err(cancelled()))?)
 }

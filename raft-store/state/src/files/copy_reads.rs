@@ -18,8 +18,9 @@ pub impl<R: ReadState> View<R> {
         let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
             return Ok(false);
         };
-        // Also check that the most recently saved key has moved out. If this cluster was restored from a
-        // backup, the store may hold keys that the backup lacks, and that `store.keys` does not count.
+        // A key count of 0 is not proof: after a restore from a backup, the store may hold keys that the
+        // backup lacks and `keys` does not count. So also check that the most recently saved key has moved
+        // out.
         for (_, key) in self.saved_after(self.copies()?.last_save_index.saturating_sub(1), 1)? {
             if self.required_save(&key)?.is_some_and(|last| !last.has_moved) {
                 return Ok(false);

@@ -108,8 +108,9 @@ pub struct Undo {
 }
 
 impl Undo {
-    /// Returns the fencing token for restoring the save: the failed backend's token plus 1. No key holder has
-    /// that token: tokens are log indexes, and the entry that opened the files precedes the next acquisition.
+    /// Returns the fencing token for restoring `save`: the failed backend's token plus 1, which outranks that
+    /// backend but no later holder of the key. A token is the log index at which the key was acquired, and
+    /// the entry that opened the files lies between two acquisitions, so no holder gets this token.
     pub fn restoring_token(&self) -> u64 {
         self.generation.token.saturating_add(1)
     }

@@ -171,8 +171,9 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // Do not require the `files` option if every backend that used the files was from this template and never
-    // served. This lets a version without that option replace a broken version.
+    // The key has files, so return true: the start must have the `files` option. The one exception is a start
+    // from a template, if the files began empty and were opened only by backends of that template that never
+    // served. This lets a template version without the option replace a broken version.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
