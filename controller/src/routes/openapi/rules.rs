@@ -4,6 +4,7 @@
 use crate::http::operation::JSON;
 use holdfast_api::files::STORE_URL_BYTES_MAX;
 use holdfast_api::files_copies::MOVED_KEYS_MAX;
+use holdfast_api::limits::NAME_BYTES_MAX;
 use holdfast_api::schemas::NO_CONTROL_CHARACTERS;
 use serde_json::{Value, json};
 use utoipa::openapi::request_body::RequestBodyBuilder;
@@ -184,6 +185,7 @@ pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
     add("import", "ImportFiles", &["store", "restart"], import);
 
     let mut save = json!({"required": ["name"], "properties": {"checkpoint": checkpoint()}});
+    save["properties"]["give_to"] = json!({"pattern": "^[a-z0-9-]*$", "maxLength": NAME_BYTES_MAX});
     save["not"] = both_given("checkpoint", "give_to");
     add("save", "SaveFiles", &["checkpoint", "give_to"], save);
 
