@@ -259,7 +259,8 @@ impl Store {
         }
     }
 
-    /// Returns the recently seen controllers of clusters that were restored from this one, or vice versa.
+    /// Returns the recently seen controllers of clusters restored from this one and, if this one was itself
+    /// restored, of any other cluster that has connected.
     pub fn other_clusters(&self) -> Vec<OtherCluster> {
         self.replica.endpoint.other_clusters.recent()
     }

@@ -91,7 +91,7 @@ struct HolderFollower {
     /// The key's events. `None` until the key has been listed, and again after a gap in the events.
     events: Option<BoxStream<'static, Result<KeyEvent, ClientError>>>,
     reported: HolderReport,
-    /// The last known holder's ttl. After this long without contact (7 s or more), the holder is unknown.
+    /// The last ttl that could be read. After this long without contact (7 s or more), the holder is unknown.
     ttl_ms: u64,
     contact: LastContact,
 }

@@ -185,7 +185,7 @@ impl Completer {
                 return Ok(completed);
             }
             // Skip the folder's sync if this save is cached as complete, or if another is and the client sent
-            // the manifest. A manifest that is only found on disk may be left unsynced by a crash.
+            // the manifest, since writing it syncs the folder. One found after a crash may be unsynced.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
         let completed = self.gather(key, &completing, given, others).await?;

@@ -25,7 +25,7 @@ pub type Collector<T> = mpsc::Sender<(T, usize, Duration)>;
 
 pub type Tasks<'a> = (&'a TaskTracker, &'a CancellationToken);
 
-/// Spawns a task that calls `propose` for each batch, with at most `entries_max` proposals in flight.
+/// Spawns a task that calls `propose` for each batch. It stops receiving while `entries_max` are in flight.
 pub fn start<T: Send + 'static, F: Future<Output = ()> + Send>(
     (tasks, stopping): Tasks<'_>,
     entries_max: usize,

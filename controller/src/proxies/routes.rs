@@ -89,7 +89,7 @@ fn look<R: ReadState>(
     // A backend without its key has ended, even if that is not reported yet. Its address may be reused.
     let key = view.key(backend.key.as_name())?;
     let holds_key = key.is_some_and(|key| key.token == backend.token && key.expires_at_ms > now_ms);
-    // Keep routing to a backend that is terminating for idleness, since that can still be cancelled.
+    // An idle termination can still be cancelled, so the lookup waits for its outcome instead of failing.
     let is_ending =
         backend.drone.presence == Presence::Leaving || (backend.is_ending() && !backend.ends_as_idle);
     if !holds_key || is_ending {

@@ -445,7 +445,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // Don't rearm the guard's kill timer past the hard deadline: it could fire before the guard reports.
+        // Once the hard deadline has passed, don't rearm the kill timer: it could fire before the report.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

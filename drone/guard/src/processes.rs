@@ -19,6 +19,7 @@ use std::time::Duration;
 /// The length of the clock ticks in `/proc`.
 const TICK_MS: u64 = 10;
 const ASK_LOOKS_MAX: u32 = 5;
+/// The kernel's process flag `PF_KTHREAD`.
 const KERNEL_THREAD: u64 = 0x0020_0000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

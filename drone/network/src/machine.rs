@@ -132,7 +132,7 @@ impl Machine {
             }
         }
         blackholes::replace(&wanted_blackholes(&facts, &links, addresses))?;
-        // Enable IP forwarding last, once the rules above drop all forwarded traffic but the backends'.
+        // Enable IP forwarding last, once the rules above keep it from forwarding other programs' traffic.
         if facts.restricts_ipv6 {
             forwarding::enable_ipv6(&links)?;
         }

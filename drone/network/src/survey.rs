@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
+/// The minimum MTU that IPv6 requires.
 const MTU_MIN: u32 = 1280;
 const MTU_MAX: u32 = 1500;
 

@@ -210,7 +210,7 @@ async fn keep_collecting(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Garbage-collects the store, one key at a time: deletes the objects that only expired saves refer to.
+/// Garbage-collects the store, one key at a time: deletes the old objects that no retained save needs.
 async fn collect(keeper: &FilesKeeper) -> Result<()> {
     let log = keeper.link.ask(FilesQuery::Collections {}).await?;
     let keys = if log.is_owner { &log.keys[..] } else { &[] };

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs `work`, a part of a save. Tells the controller if the save meanwhile takes longer than both the key's
-/// save interval and `--files-overdue-after`.
+/// save interval (capped at 10 minutes) and `--files-overdue-after`.
 pub(super) async fn reporting_overdue<T>(
     keeper: &FilesKeeper,
     slot: &KeySlot,

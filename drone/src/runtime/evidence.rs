@@ -56,8 +56,7 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
 /// to exit. The backend's guard is not covered, since its file lock shows whether it runs.
 pub(super) enum Suspects {
     All,
-    /// Selects the processes, unreadable in `/proc`, that may belong to an ending backend and so must exit
-    /// before it counts as gone. The backend's guard is left out, since its file lock shows whether it runs.
+    /// Only the PID namespace's init is waited for, since it exits last. Holds its start time, if recorded.
     Init(Option<u64>),
     /// No unreadable process is waited for: the backend is a container, whose processes are found by cgroup.
     None,

@@ -446,7 +446,7 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // Remember which file store the drone used. Before the new cluster becomes that store's
+                // Remember which file store the drone used. Once the new cluster has become that store's
                 // owner, it must wait for the files that this drone has not saved yet.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;

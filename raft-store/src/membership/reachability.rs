@@ -78,9 +78,9 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
     }
 }
 
-/// Asks `members` to connect to the address in `change`, and fails if one cannot. A silent member is ignored,
-/// so that a cluster with a dead member can be repaired. Returns `Some` if one of them has meanwhile become
-/// the leader and made the change.
+/// Asks `members` to connect to the address in `change`, and fails if one cannot. While this member leads, a
+/// silent one is ignored, so that a cluster with a dead member can be repaired. Returns `Some` if one of them
+/// has meanwhile become the leader and made the change.
 pub async fn ask_followers(
     replica: &Replica,
     members: Vec<u64>,

@@ -54,6 +54,7 @@ impl RestoreOrigin {
 /// The clock readings at the start of a leader's term, from which it detects an outage.
 #[derive(Debug, Clone, Copy)]
 pub struct TermStart {
+    /// The cluster time at which the term began.
     pub at_ms: u64,
     pub wall_ms: u64,
     /// The previous leader's wall clock at `at_ms`. Cluster time stands still without a leader.

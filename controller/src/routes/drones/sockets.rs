@@ -70,7 +70,7 @@ impl Upgrade {
         }
         let slot = slots.take()?;
         // The WebSocket library's size limits are fixed once the socket is open. So the listener enforces a
-        // tighter limit until the client's first (handshake) message arrives: its size plus one read buffer.
+        // tighter limit until the handshake is accepted: the largest handshake plus one read buffer.
         let early_bytes = self.early_bytes;
         early_bytes.limit(Some(handshake::BYTES_MAX + READ_BUFFER_BYTES));
         let size = BODY_BYTES_MAX + OVERSIZE_ROOM_BYTES;

@@ -45,7 +45,7 @@ enum ClosePhase {
 pub struct WorkingCopyClose {
     /// Whether an upload may be attempted. False during the backoff after a failed one.
     is_due: bool,
-    /// The store's epoch (its count of owners) and the key's files record, as read by this attempt.
+    /// The store's ownership epoch and the key's files record, as read by this attempt.
     compared: Option<(u64, FilesRecord)>,
     phase: ClosePhase,
 }

@@ -65,6 +65,7 @@ impl DiskSpace {
     }
 
     /// Returns how far free space may drop on a nearly full disk before all keys' sizes are measured again.
+    /// No backend is stopped unless free space has dropped by more than this since the baseline.
     fn step(&self) -> Usage {
         self.reserve.map(|reserve| reserve / 32)
     }

@@ -26,7 +26,7 @@ pub struct Garbage {
 impl KeyStore {
     /// Deletes the [garbage](Self::garbage) older than `anchor`, a save that was the key's latest at least an
     /// hour ago. Stops with an error once this cluster no longer owns the store. Returns how many
-    /// milliseconds remain until the next retained save expires, if there is one.
+    /// milliseconds remain until `GRACE_MS` after the next retained save expires, if there is one.
     pub async fn collect(
         &self,
         anchor: SaveId,

@@ -10,6 +10,7 @@ use std::io;
 
 /// The numbers of system calls in one ABI. A process can also use the 32-bit ABI of its machine.
 struct Abi {
+    /// The ABI's `AUDIT_ARCH_*` value.
     arch: u32,
     /// The number of `add_key`. `request_key` and `keyctl` have the next two numbers.
     add_key: u32,

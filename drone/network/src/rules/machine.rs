@@ -17,9 +17,9 @@ pub struct MachineFacts {
     pub foreign_ips: BTreeSet<IpAddr>,
     /// Pairs each DNS address that backends query with the real resolver to which their queries are sent.
     pub nameservers: Vec<(IpAddr, IpAddr)>,
-    /// The links on which a drone enabled IPv4 forwarding. They forward only backends' traffic.
+    /// The links on which only drones want IPv4 forwarding. They forward only backends' traffic.
     pub restricted_links: Vec<String>,
-    /// Whether a drone enabled IPv6 forwarding. If so, only backends' IPv6 traffic is forwarded.
+    /// Whether only drones want IPv6 forwarding. If so, only backends' IPv6 traffic is forwarded.
     pub restricts_ipv6: bool,
     /// The name and hardware address of each bridge.
     pub bridges: Vec<(String, [u8; 6])>,

@@ -16,6 +16,7 @@ const REQUEST_BYTES: u32 = 16 + 56;
 const RESPONSE_HEAD_BYTES: usize = 16 + 72;
 const RESPONSE_BYTES_MAX: usize = 4096;
 const ATTRIBUTE_HEAD_BYTES: usize = 4;
+/// Offset of `tcpi_bytes_acked` in `tcp_info`.
 const BYTES_ACKED_AT: usize = 120;
 /// Offsets of `idiag_state`, `idiag_uid` and `idiag_inode` in a response.
 const STATE_AT: usize = 16 + 1;

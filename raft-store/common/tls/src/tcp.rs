@@ -8,6 +8,7 @@ use std::os::fd::RawFd;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
+/// Pause after a failed accept, to let file descriptors become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Waits for the next connection. Passes each failure to `report`, and retries after a pause. Cancel-safe.

@@ -7,6 +7,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 
+/// Maximum length of an access token, which is sent in the headers of every request.
 const TOKEN_BYTES_MAX: usize = 4096;
 /// Maximum size of a token file, which leaves room for the longest token.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;

@@ -57,8 +57,8 @@ pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     if found.len() == 1 { found.pop() } else { None }
 }
 
-/// An owner of a file store: a cluster's id, and its epoch, which counts the store's owners from 1. Stores
-/// and backups list their owners oldest first.
+/// An owner of a file store: a cluster's id, and the epoch in which it claimed the store. Stores and backups
+/// list their owners oldest first.
 pub type StoreClaim = (String, u64);
 
 /// Returns `states`, with each state whose parent cluster is missing linked to its nearest known ancestor in

@@ -14,6 +14,7 @@ pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 #[ext(BackendReads)]
 pub impl<R: ReadState> View<R> {
     /// Returns the namespace, name and token of each key that `renewal` renewed, alone or in a batch (round).
+    /// Omits keys that have left the round since.
     fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, FencingToken)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))

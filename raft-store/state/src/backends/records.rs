@@ -165,7 +165,7 @@ impl BackendRecord {
     }
 
     /// Returns when to terminate the backend: at a time limit, or when a delayed soft termination is due.
-    /// `None` if it has neither or is already ending. An idle termination can be cancelled, and is ignored.
+    /// `None` if it has neither or is already ending, unless by an idle termination, which can be cancelled.
     pub fn ends_at_ms(&self) -> Option<u64> {
         if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);

@@ -47,7 +47,7 @@ impl TlsCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OrderStep {
     Extend,
-    /// Counts an order before it is sent to the CA, or ends the lease if a rate limit is reached.
+    /// Counts an order, or ends the lease at a rate limit. Must be committed before the CA gets the order.
     Begin,
     /// Stores the pending order and its private key. Must be committed before the ACME order is finalised.
     Store(PendingOrder),

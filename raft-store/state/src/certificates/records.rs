@@ -124,6 +124,7 @@ pub struct OrderLease {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PendingOrder {
     pub url: String,
+    /// The certificate's private key, in PEM.
     pub key: SecretText,
     /// The answer to a DNS-01 challenge.
     pub txt_value: Option<String>,

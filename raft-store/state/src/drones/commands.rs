@@ -68,6 +68,7 @@ impl FromDrone {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegisterDrone {
     pub cluster: String,
+    /// Unique within `cluster`.
     pub name: String,
     pub pool: String,
     /// Identifies one run of the drone's process. For a Plane drone, the controller makes one per session.

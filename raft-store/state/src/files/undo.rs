@@ -155,9 +155,9 @@ pub(crate) fn undo_for(
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Records the save to roll back to if this backend never serves, provided that another template version used
-/// the files last, or that they were imported or restored since. The files must be fully saved. `before` and
-/// `record` are the files record before and after the backend opened the files.
+/// Records the save to roll back to if this backend never serves, unless the same template version is known
+/// to have used the files last, in this store epoch and with no import or restore since. The files must be
+/// fully saved. `before` and `record` are the files record before and after the backend opened the files.
 pub(super) fn create_undo(
     cx: &mut Context,
     key: &KeyConfig,

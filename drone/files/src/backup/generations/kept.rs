@@ -118,7 +118,7 @@ impl KeptSaves {
     }
 
     /// Records the key's checkpoints (its named saves). If one is gone and the cluster was restored since the
-    /// last run, its save never expires, because the restore may have lost it by accident.
+    /// last run, its save is kept until the key is deleted, since the restore may have lost it by accident.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };
