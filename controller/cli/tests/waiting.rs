@@ -85,6 +85,8 @@ async fn a_standby_says_that_it_reaches_no_controller() {
     )
     .await;
     assert!(stderr(&output).contains("still waiting, but no controller could be reached"), "{output:?}");
+    let advice = ["use --controller", "only root can read", "systemctl status"];
+    assert!(advice.iter().any(|it| stderr(&output).contains(it)), "{output:?}");
 }
 
 #[tokio::test]

@@ -276,7 +276,7 @@ async fn check_network(
             Err(ClientError::Refused(refusal, 400..500)) => return vec![clean(&refusal.message)],
             Err(error) if is_controller => {
                 return vec![format!(
-                    "a controller must reach all others, but {url} failed ({error}); if its machine is dead, remove it first"
+                    "a controller must reach all others, but {url} failed ({error}); run `holdfast cluster status` on a member, and remove any dead machine first"
                 )];
             }
             Err(error) => {

@@ -74,18 +74,7 @@ impl CliError {
                 writeln!(stderr, "holdfast: {self}; name the cluster's CA with --ca or HOLDFAST_CA")
             }
             Self::Client(ClientError::Unreachable { .. }) => {
-                let next = match std::fs::File::open(MACHINE_CONFIG) {
-                    Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                        format!(
-                            "this machine's cluster is named in {MACHINE_CONFIG}, which only root can read"
-                        )
-                    }
-                    Ok(_) => "check them with `systemctl status holdfast-controller@1` on their machines"
-                        .to_owned(),
-                    _ => "use --controller to name others, or `holdfast dev` to start a local cluster"
-                        .to_owned(),
-                };
-                writeln!(stderr, "holdfast: {self}; {next}")
+                writeln!(stderr, "holdfast: {self}; {}", advice_if_unreachable())
             }
             Self::Client(ClientError::BadResponse { detail, .. }) if is_from_proxy(detail) => {
                 writeln!(
@@ -109,6 +98,17 @@ impl CliError {
 /// Returns true if `detail` is a proxy's response to a path of the controllers' API.
 fn is_from_proxy(detail: &str) -> bool {
     ["no session has this address", "this host name is not known"].iter().any(|text| detail.contains(text))
+}
+
+/// Returns what the user should do when a controller does not respond.
+pub(crate) fn advice_if_unreachable() -> String {
+    match std::fs::File::open(MACHINE_CONFIG) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            format!("this machine's cluster is named in {MACHINE_CONFIG}, which only root can read")
+        }
+        Ok(_) => "check them with `systemctl status holdfast-controller@1` on their machines".to_owned(),
+        _ => "use --controller to name others, or `holdfast dev` to start a local cluster".to_owned(),
+    }
 }
 
 /// Returns advice for an API error, unless its message already suggests a command.

@@ -21,7 +21,7 @@ pub(crate) mod stores;
 pub(crate) use args::{ANY_MS, KeyArgs, json_object};
 pub(crate) use clock::{Clock, cluster_now, elapsed_ms};
 pub(crate) use confirm::{ask_number, ask_value, confirm};
-pub(crate) use error::{CliError, MACHINE_CONFIG, failed, usage};
+pub(crate) use error::{CliError, MACHINE_CONFIG, advice_if_unreachable, failed, usage};
 pub(crate) use output::{Cell, Out, fields, table};
 pub(crate) use programs::sibling_program;
 pub(crate) use requests::{

@@ -6,7 +6,7 @@ mod visit;
 pub(crate) use backend::{BACKEND_ARGUMENT, serve};
 
 use crate::common::format::count;
-use crate::common::{Cell, CliError, Out, adjusted, failed, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, advice_if_unreachable, failed, sharing, table};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
@@ -170,7 +170,7 @@ fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Durati
             Grade::Warn.of("controller", format!("{url} is reachable, but refused the request: {error}"))
         }
         Err(error) => Grade::Warn
-            .of("controller", format!("{url} does not respond ({error}): start it, or correct --controller")),
+            .of("controller", format!("{url} does not respond ({error}): {}", advice_if_unreachable())),
     }
 }
 

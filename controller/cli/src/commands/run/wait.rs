@@ -1,7 +1,7 @@
 //! Waiting for a held key, shared by `run` and `lock acquire`.
 
 use crate::common::format::{clean, key};
-use crate::common::{ANY_MS, Out};
+use crate::common::{ANY_MS, Out, advice_if_unreachable};
 use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::lease::parse_duration_ms;
@@ -37,7 +37,7 @@ impl KeyWaitArgs {
         if self.ms() > 0 {
             sleep(CHECK_WAIT_AFTER).await;
             if let Err(error @ ClientError::Unreachable { .. }) = client.status().await {
-                out.note(&format!("holdfast: still waiting, but {error}"));
+                out.note(&format!("holdfast: still waiting, but {error}; {}", advice_if_unreachable()));
             }
             if std::io::stderr().is_terminal() {
                 name_holders(client, namespace, name, out).await;
