@@ -61,7 +61,12 @@ async fn a_fault_of_seconds_fails_no_write_and_no_wake_and_one_that_lasts_is_nam
 /// The rows of the first table of costs in `docs/operating/files.md`.
 #[tokio::test]
 async fn a_key_makes_the_requests_that_the_manual_counts() {
-    let (store, site) = Store::with_site().await;
+    let (store, mut site) = Store::with_site().await;
+    // Both drones try to claim a new store. If the slower claim stalls, its duplicate would be counted below.
+    for drone in 0..2 {
+        site.cluster.drones[drone].kill9();
+        site.restart(drone).await;
+    }
     let mut key = Key::plain(&site.cluster, "k");
     let first = site.visit(0, &mut key).await;
     let history = site.holdfast(&["files", "history", "k"], 0).await;
