@@ -84,9 +84,10 @@ async fn a_standby_says_that_it_reaches_no_controller() {
         &["--timeout", "500ms", "run", "--key", "k", "--wait-timeout", "3s", "--", "true"],
     )
     .await;
-    assert!(stderr(&output).contains("still waiting, but no controller could be reached"), "{output:?}");
+    let said = stderr(&output);
+    let note = said.lines().find(|line| line.contains("still waiting, but no controller could be reached"));
     let advice = ["use --controller", "only root can read", "systemctl status"];
-    assert!(advice.iter().any(|it| stderr(&output).contains(it)), "{output:?}");
+    assert!(note.is_some_and(|note| advice.iter().any(|it| note.contains(it))), "{output:?}");
 }
 
 #[tokio::test]
