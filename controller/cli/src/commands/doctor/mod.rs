@@ -6,7 +6,9 @@ mod visit;
 pub(crate) use backend::{BACKEND_ARGUMENT, serve};
 
 use crate::common::format::count;
-use crate::common::{Cell, CliError, Out, adjusted, advice_if_unreachable, failed, sharing, table};
+use crate::common::{
+    Cell, CliError, MACHINE_CONFIG, Out, adjusted, advice_if_unreachable, failed, sharing, table,
+};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
@@ -21,6 +23,7 @@ use holdfast_files::{DirectoryUse, check_directory};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::io::ErrorKind;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -287,6 +290,10 @@ fn millis(us: u128) -> String {
 
 /// Reports which guarantees a drone can give on this machine.
 async fn drone() -> Vec<Diagnosis> {
+    // An installed drone runs as root, so a check with this user's rights would say nothing about it.
+    if std::fs::File::open(MACHINE_CONFIG).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied) {
+        return vec![not_checked("drone", "only root can check an installed machine")];
+    }
     let guarantees = match drone_guarantees().await {
         Ok(guarantees) => guarantees,
         Err(why) => return vec![not_checked("drone", why)],
