@@ -21,7 +21,7 @@ use std::process::Command;
 /// The shell's exit codes for a command that cannot be executed, or was not found.
 const EXIT_NOT_EXECUTABLE: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
-/// How long children may outlive a main process that died of SIGTERM. It is systemd's default stop timeout.
+/// How long children may outlive the main process after a SIGTERM. It is systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
 /// The command's children count as gone once no scan has seen them for this long. One empty scan is no proof,
@@ -60,7 +60,7 @@ pub struct Job {
 pub(crate) struct GracePeriod {
     pub(crate) next_check: i64,
     ends_at: i64,
-    /// Until this time, the grace period is extended while any process in `worker_groups` is alive.
+    /// The limit for extending the grace period while a process in `worker_groups` is alive.
     clean_up_until: i64,
     /// The process groups that get time to clean up: that of `holdfast run`, and the main process's own.
     worker_groups: [Option<Pid>; 2],
@@ -68,14 +68,15 @@ pub(crate) struct GracePeriod {
 
 impl GracePeriod {
     /// Returns true once the remaining processes must be killed. Ignores `deputy`, the init or watchdog.
-    pub(crate) fn is_over(&mut self, now: i64, deputy: Option<Pid>) -> bool {
+    /// After a SIGTERM it waits for workers, since a wrapper shell exits while its child is still cleaning up.
+    pub(crate) fn is_over(&mut self, now: i64, deputy: Option<Pid>, had_sigterm: bool) -> bool {
         if now < self.next_check {
             return false;
         }
         let is_worker = |pid| {
             Some(pid) != deputy && getpgid(Some(pid)).is_ok_and(|it| self.worker_groups.contains(&Some(it)))
         };
-        if now < self.clean_up_until {
+        if had_sigterm && now < self.clean_up_until {
             let left = processes::below(Pid::this().as_raw()).unwrap_or_default();
             if left.iter().any(|process| !process.zombie && is_worker(Pid::from_raw(process.pid))) {
                 self.ends_at = self.ends_at.max(now + WORKER_UNSEEN_MS);
@@ -89,14 +90,13 @@ impl GracePeriod {
 }
 
 impl Job {
-    /// Starts the grace period after the process `main` has exited with `code`. If SIGTERM killed it, the
-    /// period can be extended, since a wrapper shell dies at once while its child is still cleaning up.
-    pub(crate) fn grace_period(&self, main: Pid, code: i32) -> GracePeriod {
+    /// Starts the grace period after the process `main` has exited.
+    pub(crate) fn grace_period(&self, main: Pid) -> GracePeriod {
         let now = boot_ms();
         GracePeriod {
             next_check: now,
             ends_at: now.saturating_add_unsigned(self.grace_ms),
-            clean_up_until: if code == 128 + Signal::SIGTERM as i32 { now + CLEAN_UP_MS_MAX } else { now },
+            clean_up_until: now + CLEAN_UP_MS_MAX,
             worker_groups: [getpgid(Some(Pid::parent())).ok(), Some(main)],
         }
     }

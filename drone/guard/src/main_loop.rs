@@ -86,8 +86,8 @@ fn run(streams: Streams) -> io::Result<()> {
         return container::guard(arm, target, &mut input, stops);
     }
     let commands = Commands::bind(&arm);
-    let children = SigSet::from(Signal::SIGCHLD);
-    let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    let watched = Signal::SIGCHLD | Signal::SIGTERM;
+    let signals = SignalFd::with_flags(&watched, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
     let deadline = SharedDeadline::new(timeline.hard_at())?;
@@ -121,6 +121,7 @@ fn run(streams: Streams) -> io::Result<()> {
         job,
         method,
         grace: None,
+        had_sigterm: false,
         has_more_to_reap: false,
         timeline,
         deadline,
@@ -142,6 +143,8 @@ struct Guard {
     method: Option<Method>,
     /// Set once the job's main process has exited, until its other processes are killed.
     grace: Option<GracePeriod>,
+    /// True if the main process died of SIGTERM, or if `holdfast run` received one and passed it to this guard.
+    had_sigterm: bool,
     /// True if reaping stopped at [`REAPS_MAX`] children, so that the next wait must not block.
     has_more_to_reap: bool,
     timeline: Timeline,
@@ -227,7 +230,9 @@ impl Guard {
                     }
                 }
             }
-            if self.grace.as_mut().is_some_and(|grace| grace.is_over(now, self.container.deputy())) {
+            if let Some(grace) = &mut self.grace
+                && grace.is_over(now, self.container.deputy(), self.had_sigterm)
+            {
                 self.kill();
             }
             if self.reap() {
@@ -377,6 +382,7 @@ impl Guard {
             let is_init = matches!(self.container, Container::Namespace(init) if init == pid);
             if self.backend == Some(pid) {
                 self.backend = None;
+                self.had_sigterm |= shell_code == 128 + libc::SIGTERM;
                 // Report a kill at the deadline, even if init or the watchdog sent the signal first.
                 let at_deadline = boot_ms() >= self.timeline.hard_at();
                 if signal == Some(Signal::SIGKILL as i32) && !self.killing && at_deadline {
@@ -393,7 +399,7 @@ impl Guard {
                 // Kill the remaining processes, unless SIGTERM was sent: then they all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match &self.job {
-                        Some(job) if !self.killing => self.grace = Some(job.grace_period(pid, shell_code)),
+                        Some(job) if !self.killing => self.grace = Some(job.grace_period(pid)),
                         _ => self.kill(),
                     }
                 }
@@ -413,7 +419,7 @@ impl Guard {
     }
 
     fn wait(
-        &self,
+        &mut self,
         input: &Input,
         signals: &SignalFd,
         timer: &BootTimer,
@@ -432,7 +438,9 @@ impl Guard {
             timeout_ms,
         )?;
         // Drain the signals. SIGCHLDs coalesce, so `reap` checks all children anyway.
-        while signals.read_signal()?.is_some() {}
+        while let Some(signal) = signals.read_signal()? {
+            self.had_sigterm |= signal.ssi_signo == Signal::SIGTERM as u32;
+        }
         if let Some(output) = output.as_mut() {
             output.take();
         }

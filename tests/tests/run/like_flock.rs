@@ -182,6 +182,23 @@ async fn a_worker_finishes_its_clean_up_after_sigterm_has_killed_its_shell_but_a
 }
 
 #[tokio::test]
+async fn a_worker_finishes_its_clean_up_after_a_trap_has_exited_and_despite_a_second_sigterm() {
+    let cluster = cluster().await;
+    let worker = r#"$| = 1; $SIG{TERM} = sub { sleep 1; print "halfway\n"; sleep 1; print "cleaned up\n"; exit };
+        print "up\n"; sleep 30"#;
+    let shell = r#"trap 'exit 0' TERM; perl -e "$0" & wait"#;
+    for containment in containments() {
+        let flags = ["--containment", containment, "--grace", "100ms"];
+        let mut job = Started::new(run(&cluster, &flags).args(["sh", "-c", shell, worker]));
+        kill(job.pid(), Signal::SIGTERM).unwrap();
+        assert_eq!(job.line(), "halfway\n", "{containment}");
+        kill(job.pid(), Signal::SIGTERM).unwrap();
+        let (rest, status) = job.finish();
+        assert_eq!((rest.as_str(), status.code()), ("cleaned up\n", Some(0)), "{containment}");
+    }
+}
+
+#[tokio::test]
 async fn the_soft_deadline_also_applies_during_the_grace_period() {
     let mut cluster = Cluster::builder().controllers(1).drones(0).lease(super::LEASE).start().await;
     let text = r#"exit if fork; $| = 1; $SIG{TERM} = sub { print "term\n"; exit }; print "up\n"; sleep 30"#;

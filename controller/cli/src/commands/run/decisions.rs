@@ -138,10 +138,13 @@ impl Decisions {
                 None
             }
             Event::Signal(signal) => {
+                // A repeated SIGTERM must not kill a worker that is cleaning up: wrappers often send two.
+                let is_repeat = signal == SIGTERM
+                    && (self.received.contains(&SIGTERM) || self.code == Some(code_of(SIGTERM)));
                 if !self.received.contains(&signal) {
                     self.received.push(signal);
                 }
-                if self.code.is_some() && is_stop(signal) {
+                if self.code.is_some() && is_stop(signal) && !is_repeat {
                     self.died_of = Some(signal);
                     self.told.end = Some(EndNow::Hard);
                     self.overdue_since.get_or_insert(now_ms);
@@ -373,6 +376,15 @@ mod tests {
             (told.end, decisions.lost, decisions.fatal_signal()),
             (Some(EndNow::Hard), None, Some(SIGINT))
         );
+    }
+
+    #[test]
+    fn a_sigterm_that_the_command_got_first_kills_no_worker_but_sigint_does() {
+        let mut decisions = started();
+        decisions.on(Event::Guard(Report::Exited { code: None, signal: Some(SIGTERM) }), 0);
+        assert_eq!(decisions.on(Event::Signal(SIGTERM), 0), None);
+        let Some(RunAction::Tell(told)) = decisions.on(Event::Signal(SIGINT), 0) else { panic!() };
+        assert_eq!(told.end, Some(EndNow::Hard));
     }
 
     #[test]

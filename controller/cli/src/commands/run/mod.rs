@@ -333,7 +333,12 @@ async fn hold(
         };
         match step {
             Some(RunAction::Tell(update)) => guarded.tell(update),
-            Some(RunAction::Forward(signal)) => witness.check(signal),
+            Some(RunAction::Forward(signal)) => {
+                if signal == Signal::SIGTERM as i32 {
+                    guarded.note_sigterm();
+                }
+                witness.check(signal);
+            }
             Some(RunAction::KillGuard) => {
                 guarded.kill();
                 let last_reports = async {
