@@ -410,7 +410,7 @@ async fn a_request_whose_body_comes_after_the_revocation_is_refused() {
 async fn a_controller_asks_the_leader_again_after_an_administrators_body() {
     let servers = Server::start_cluster_with_tokens(2).await;
     let answer = create_slowly(&servers[0], ADMIN, servers[1].stop()).await;
-    assert!(answer.contains("which access tokens were revoked"), "{answer}");
+    assert!(answer.contains("can check access tokens with a leader"), "{answer}");
     servers[0].stop().await;
 }
 

@@ -161,8 +161,8 @@ impl KnownTokens {
         result.map_err(|error| {
             let why = self.store.not_ready().unwrap_or_else(|| error.to_string());
             let message = format!(
-                "this controller cannot check with the leader which access tokens were revoked, so it serves only \
-                 /ctrl/cluster, /ctrl/health and /ctrl/status: {why}"
+                "{why}; until this controller can check access tokens with a leader, it serves only \
+                 /ctrl/cluster, /ctrl/health and /ctrl/status"
             );
             Failure::new(ApiErrorKind::NoLeader, message)
         })
