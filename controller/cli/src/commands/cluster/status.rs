@@ -2,7 +2,7 @@
 //!
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
-use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
+use crate::common::format::{clean, count, duration, or_dash, yes_no};
 use crate::common::{Cell, CliError, Out, adjusted, failed, fields, leader_of, sharing, table, usage};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
@@ -321,7 +321,6 @@ fn shown(status: &Status) -> String {
         ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
         ("leader", leader),
         ("term", view.term.to_string()),
-        ("cluster time", time(view.cluster_time)),
         ("lease", view.lease.map_or_default(|lease| lease.to_string())),
         ("max ttl", view.max_ttl_ms.map_or_default(duration)),
         ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
