@@ -69,7 +69,10 @@ impl<R: ReadState> Survey<'_, R> {
             let name = &machine.name;
             let advice = match machine.report {
                 Some(_) => "see `journalctl -u 'holdfast-*'` there".to_owned(),
-                None => format!("start its units, or if it is dead, run `holdfast machines remove {name}`"),
+                None => format!(
+                    "start its units, or repeat its `holdfast join` if that was interrupted; if it is dead, run \
+                     `holdfast machines remove {name}`"
+                ),
             };
             Finding::of(Kind::MachineProblem, format!("machine {name}: {}", machine.problems.join("; ")))
                 .with_advice(advice)
