@@ -127,6 +127,9 @@ begin "The doctor follows a write"
 follow 1 operating/operations "Check a machine"
 for m in 1 2 3; do said "10.0.0.$m:443 passes a write on"; done
 said 'the write is in'
+show 1 'runuser -u nobody -- holdfast doctor' && fail "the doctor passes without the machine's settings"
+said 'only root can read'
+said 'only root can check an installed machine'
 no_request_fails
 
 begin "A stopped proxy and a stopped holdfast-renew are problems"

@@ -418,6 +418,18 @@ mod tests {
     }
 
     #[test]
+    fn only_a_folder_under_keys_counts_as_a_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk { root: dir.path().join("copy"), reserve_bytes_min: 0 };
+        assert!(!disk.has_key_folders().unwrap());
+        let _lock = disk.open().unwrap();
+        disk.write("keys/stray", b"one").unwrap();
+        assert!(!disk.has_key_folders().unwrap());
+        disk.write("keys/k/o", b"one").unwrap();
+        assert!(disk.has_key_folders().unwrap());
+    }
+
+    #[test]
     fn only_an_object_with_the_same_bytes_is_shared() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk { root: dir.path().join("copy"), reserve_bytes_min: 0 };
