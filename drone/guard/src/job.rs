@@ -9,7 +9,7 @@ use crate::{Arm, Containment, command_cgroup, isolation, processes, start_error,
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::{ForkResult, Pid, fork, getpgid, setpgid};
+use nix::unistd::{ForkResult, Pid, fork, getpgid, getsid, setpgid};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::File;
@@ -60,10 +60,12 @@ pub struct Job {
 pub(crate) struct GracePeriod {
     pub(crate) next_check: i64,
     ends_at: i64,
-    /// The limit for extending the grace period while a process in `worker_groups` is alive.
+    /// The limit for extending the grace period while a worker is alive.
     clean_up_until: i64,
-    /// The process groups that get time to clean up: that of `holdfast run`, and the main process's own.
-    worker_groups: [Option<Pid>; 2],
+    /// When to send SIGTERM to workers in other process groups, as under `timeout`, which may have missed it.
+    term_at: Option<i64>,
+    /// `holdfast run` and the command's main process. Workers are in the session of one, unlike a daemon.
+    leaders: [Pid; 2],
 }
 
 impl GracePeriod {
@@ -73,13 +75,19 @@ impl GracePeriod {
         if now < self.next_check {
             return false;
         }
-        let is_worker = |pid| {
-            Some(pid) != deputy && getpgid(Some(pid)).is_ok_and(|it| self.worker_groups.contains(&Some(it)))
+        let [run, main] = self.leaders;
+        let is_in = |id_of: fn(Option<Pid>) -> nix::Result<Pid>, pid| {
+            id_of(Some(pid)).is_ok_and(|id| id == main || Ok(id) == id_of(Some(run)))
         };
         if had_sigterm && now < self.clean_up_until {
+            let is_term_due = self.term_at.take_if(|at| now >= *at).is_some();
             let left = processes::below(Pid::this().as_raw()).unwrap_or_default();
-            if left.iter().any(|process| !process.zombie && is_worker(Pid::from_raw(process.pid))) {
+            let alive = left.iter().filter(|it| !it.zombie).map(|it| Pid::from_raw(it.pid));
+            for worker in alive.filter(|&pid| Some(pid) != deputy && is_in(getsid, pid)) {
                 self.ends_at = self.ends_at.max(now + WORKER_UNSEEN_MS);
+                if is_term_due && !is_in(getpgid, worker) {
+                    let _ = kill(worker, Signal::SIGTERM);
+                }
             }
             self.next_check = self.ends_at.min(now + CLEAN_UP_POLL_MS);
         } else {
@@ -93,11 +101,13 @@ impl Job {
     /// Starts the grace period after the process `main` has exited.
     pub(crate) fn grace_period(&self, main: Pid) -> GracePeriod {
         let now = boot_ms();
+        let ends_at = now.saturating_add_unsigned(self.grace_ms);
         GracePeriod {
             next_check: now,
-            ends_at: now.saturating_add_unsigned(self.grace_ms),
+            ends_at,
             clean_up_until: now + CLEAN_UP_MS_MAX,
-            worker_groups: [getpgid(Some(Pid::parent())).ok(), Some(main)],
+            term_at: Some(ends_at),
+            leaders: [Pid::parent(), main],
         }
     }
 

@@ -199,6 +199,20 @@ async fn a_worker_finishes_its_clean_up_after_a_trap_has_exited_and_despite_a_se
 }
 
 #[tokio::test]
+async fn a_worker_in_another_process_group_gets_sigterm_and_time_to_clean_up() {
+    let cluster = cluster().await;
+    let worker = r#"$| = 1; setpgrp; $SIG{TERM} = sub { sleep 1; print "cleaned up\n"; exit }; print "up\n"; sleep 30"#;
+    for containment in containments() {
+        let flags = ["--containment", containment, "--grace", "100ms"];
+        let job =
+            Started::new(run(&cluster, &flags).args(["sh", "-c", r#"perl -e "$0"; echo next"#, worker]));
+        kill(job.pid(), Signal::SIGTERM).unwrap();
+        let (rest, status) = job.finish();
+        assert_eq!((rest.as_str(), status.signal()), ("cleaned up\n", Some(libc::SIGTERM)), "{containment}");
+    }
+}
+
+#[tokio::test]
 async fn the_soft_deadline_also_applies_during_the_grace_period() {
     let mut cluster = Cluster::builder().controllers(1).drones(0).lease(super::LEASE).start().await;
     let text = r#"exit if fork; $| = 1; $SIG{TERM} = sub { print "term\n"; exit }; print "up\n"; sleep 30"#;

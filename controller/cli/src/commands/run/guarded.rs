@@ -149,9 +149,10 @@ impl Guarded {
     }
 
     /// Passes a SIGTERM to the guard, which then gives the command's workers time to clean up.
-    pub(super) fn note_sigterm(&self) {
-        // Ignore the error, which only means that the guard has already exited.
-        let _ = self.guard.id().map(|guard| kill(Pid::from_raw(guard.cast_signed()), Signal::SIGTERM));
+    pub(super) fn note(&self, signal: i32) {
+        if let (nix::libc::SIGTERM, Some(guard)) = (signal, self.guard.id()) {
+            let _ = kill(Pid::from_raw(guard.cast_signed()), Signal::SIGTERM);
+        }
     }
 
     pub(super) fn kill(&mut self) {

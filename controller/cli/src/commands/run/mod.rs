@@ -334,9 +334,7 @@ async fn hold(
         match step {
             Some(RunAction::Tell(update)) => guarded.tell(update),
             Some(RunAction::Forward(signal)) => {
-                if signal == Signal::SIGTERM as i32 {
-                    guarded.note_sigterm();
-                }
+                guarded.note(signal);
                 witness.check(signal);
             }
             Some(RunAction::KillGuard) => {
