@@ -70,8 +70,7 @@ impl<R: ReadState> Survey<'_, R> {
             let advice = match machine.report {
                 Some(_) => "see `journalctl -u 'holdfast-*'` there".to_owned(),
                 None => format!(
-                    "start its units, or repeat its `holdfast join` if that was interrupted; if it is dead, run \
-                     `holdfast machines remove {name}`"
+                    "start its units or repeat an interrupted `holdfast join`; if it is dead, run `holdfast machines remove {name}`"
                 ),
             };
             Finding::of(Kind::MachineProblem, format!("machine {name}: {}", machine.problems.join("; ")))

@@ -64,8 +64,8 @@ pub(crate) struct GracePeriod {
     clean_up_until: i64,
     /// When to send SIGTERM to workers in other process groups, as under `timeout`, which may have missed it.
     term_at: Option<i64>,
-    /// `holdfast run` and the command's main process. Workers are in the session of one, unlike a daemon.
-    leaders: [Pid; 2],
+    /// The command's main process. A worker, unlike a daemon, is in its session or in that of `holdfast run`.
+    main: Pid,
 }
 
 impl GracePeriod {
@@ -75,9 +75,8 @@ impl GracePeriod {
         if now < self.next_check {
             return false;
         }
-        let [run, main] = self.leaders;
         let is_in = |id_of: fn(Option<Pid>) -> nix::Result<Pid>, pid| {
-            id_of(Some(pid)).is_ok_and(|id| id == main || Ok(id) == id_of(Some(run)))
+            id_of(Some(pid)).is_ok_and(|id| id == self.main || Ok(id) == id_of(Some(Pid::parent())))
         };
         if had_sigterm && now < self.clean_up_until {
             let is_term_due = self.term_at.take_if(|at| now >= *at).is_some();
@@ -107,7 +106,7 @@ impl Job {
             ends_at,
             clean_up_until: now + CLEAN_UP_MS_MAX,
             term_at: Some(ends_at),
-            leaders: [Pid::parent(), main],
+            main,
         }
     }
 

@@ -230,9 +230,8 @@ impl Guard {
                     }
                 }
             }
-            if let Some(grace) = &mut self.grace
-                && grace.is_over(now, self.container.deputy(), self.had_sigterm)
-            {
+            let deputy = self.container.deputy();
+            if self.grace.as_mut().is_some_and(|grace| grace.is_over(now, deputy, self.had_sigterm)) {
                 self.kill();
             }
             if self.reap() {

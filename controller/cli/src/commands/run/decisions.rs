@@ -77,7 +77,7 @@ fn update(deadlines: Deadlines) -> Update {
 }
 
 impl Decisions {
-    /// Creates the state for `lease`. The guard must be armed with [`Self::first`].
+    /// Creates the state for `lease`. The guard must be armed with [`Self::told`].
     pub(super) fn new(lease: LeaseState) -> Self {
         let (LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines)) = lease;
         let told = update(deadlines);
@@ -88,12 +88,8 @@ impl Decisions {
         decisions
     }
 
-    pub(super) fn first(&self) -> Update {
+    pub(super) fn told(&self) -> Update {
         self.told
-    }
-
-    pub(super) fn hard_boot_ms(&self) -> i64 {
-        self.told.hard_boot_ms
     }
 
     /// Returns the time allowed for a kill, which must fit between the hard deadline and the key's expiry.
@@ -260,7 +256,7 @@ mod tests {
         let stopped = Deadlines { renew_at_ms: 1_000, soft_at_ms: 1_000, hard_at_ms: 2_000 };
         let told = decisions.on(Event::Lease(LeaseState::Lost(Lost::Deadline, stopped)), 1_000);
         let end = Some(EndNow::Soft { kill_boot_ms: 2_000 });
-        assert_eq!(told, Some(RunAction::Tell(Update { end, ..started().first() })));
+        assert_eq!(told, Some(RunAction::Tell(Update { end, ..started().told() })));
         decisions.on(Event::MainEnded, 1_100);
         decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 1_100);
         assert_eq!((decisions.due(3_000), decisions.exit_code()), (None, EXIT_LOST));
@@ -269,7 +265,7 @@ mod tests {
     #[test]
     fn the_guard_learns_of_each_renewal() {
         let mut decisions = started();
-        assert_eq!((decisions.first().soft_boot_ms, decisions.first().hard_boot_ms), (4_000, 5_000));
+        assert_eq!((decisions.told().soft_boot_ms, decisions.told().hard_boot_ms), (4_000, 5_000));
         let Some(RunAction::Tell(told)) = decisions.on(Event::Lease(held(6_000, 7_000)), 2_000) else {
             panic!()
         };
@@ -391,6 +387,6 @@ mod tests {
     fn a_lease_that_is_lost_before_the_start_starts_nothing() {
         let deadlines = Deadlines { renew_at_ms: 0, soft_at_ms: 4_000, hard_at_ms: 5_000 };
         let decisions = Decisions::new(LeaseState::Lost(Lost::NotHolder, deadlines));
-        assert_eq!((decisions.first().end, decisions.lost), (Some(EndNow::Hard), Some(Lost::NotHolder)));
+        assert_eq!((decisions.told().end, decisions.lost), (Some(EndNow::Hard), Some(Lost::NotHolder)));
     }
 }

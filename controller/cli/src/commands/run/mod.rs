@@ -147,7 +147,7 @@ impl RunArgs {
             env: env.map(|(name, value)| (name.to_owned(), value)).into(),
             cwd: PathBuf::from("."),
             containment: if self.unguarded { Containment::Wanted } else { Containment::Required },
-            update: Update { kill_ms: Some(decisions.kill_ms(boot_ms())), ..decisions.first() },
+            update: Update { kill_ms: Some(decisions.kill_ms(boot_ms())), ..decisions.told() },
             ..Arm::default()
         }
     }
@@ -356,8 +356,8 @@ async fn hold(
         return Ok(Left::Nothing);
     }
     // As PID 1, stop waiting at the hard deadline: when PID 1 exits, the kernel kills all other processes.
-    let left_ms =
-        if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
+    let until_deadline_ms = decisions.told().hard_boot_ms - boot_ms();
+    let left_ms = if is_init() { until_deadline_ms.max(INIT_KILLED_MS_MIN) } else { i64::MAX };
     let kill_timeout = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
     let Ok(main) = timeout(kill_timeout, guarded.kill_leftovers()).await else {
         return Ok(Left::Unkillable);
