@@ -160,7 +160,7 @@ async fn the_grace_period_ends_by_itself_or_by_a_signal() {
         let job = leaves("1m", text);
         kill(job.pid(), Signal::SIGTERM).unwrap();
         let (rest, status) = job.finish();
-        assert_eq!((rest.as_str(), status.signal()), ("", Some(libc::SIGTERM)), "{containment}");
+        assert_eq!((rest.as_str(), status.code()), ("", Some(0)), "{containment}");
     }
 }
 

@@ -50,6 +50,7 @@ pub(super) struct Decisions {
     unguarded_since: Option<i64>,
     /// The pid of the command's main process, while it runs.
     pub(super) main: Option<i32>,
+    has_started: bool,
     received: Vec<i32>,
     /// A signal that came before the command was started.
     early_signal: Option<i32>,
@@ -134,22 +135,19 @@ impl Decisions {
                 None
             }
             Event::Signal(signal) => {
-                // A repeated SIGTERM must not kill a worker that is cleaning up: wrappers often send two.
-                let is_repeat = signal == SIGTERM
-                    && (self.received.contains(&SIGTERM) || self.code == Some(code_of(SIGTERM)));
                 if !self.received.contains(&signal) {
                     self.received.push(signal);
                 }
-                if self.code.is_some() && is_stop(signal) && !is_repeat {
+                if self.code.is_some() && signal == SIGINT {
                     self.died_of = Some(signal);
                     self.told.end = Some(EndNow::Hard);
                     self.overdue_since.get_or_insert(now_ms);
                     return Some(RunAction::Tell(self.told));
                 }
-                if self.main.is_none() && self.code.is_none() {
+                if !self.has_started {
                     self.early_signal = Some(signal);
                 }
-                self.main.map(|_| RunAction::Forward(signal))
+                self.has_started.then_some(RunAction::Forward(signal))
             }
             Event::Guard(report) => self.reported(report),
         }
@@ -158,7 +156,7 @@ impl Decisions {
     fn reported(&mut self, report: Report) -> Option<RunAction> {
         match report {
             Report::Started { pid } => {
-                self.main = Some(pid);
+                (self.main, self.has_started) = (Some(pid), true);
                 return self.early_signal.take().map(RunAction::Forward);
             }
             Report::Exited { code, signal } => {
@@ -359,11 +357,12 @@ mod tests {
         assert_eq!(started, Some(RunAction::Forward(2)));
         assert_eq!(decisions.on(Event::Signal(15), 0), Some(RunAction::Forward(15)));
         decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 0);
-        assert_eq!(decisions.on(Event::Signal(1), 0), None, "the number may mean another process by now");
+        assert_eq!(decisions.on(Event::Signal(15), 0), Some(RunAction::Forward(15)), "to its workers");
+        assert_eq!(decisions.main, None, "the number may mean another process by now");
     }
 
     #[test]
-    fn a_stop_ends_the_grace_period_and_loses_no_key() {
+    fn sigint_ends_the_grace_period_and_loses_no_key() {
         let mut decisions = started();
         decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 0);
         let Some(RunAction::Tell(told)) = decisions.on(Event::Signal(SIGINT), 0) else { panic!() };
@@ -372,15 +371,6 @@ mod tests {
             (told.end, decisions.lost, decisions.fatal_signal()),
             (Some(EndNow::Hard), None, Some(SIGINT))
         );
-    }
-
-    #[test]
-    fn a_sigterm_that_the_command_got_first_kills_no_worker_but_sigint_does() {
-        let mut decisions = started();
-        decisions.on(Event::Guard(Report::Exited { code: None, signal: Some(SIGTERM) }), 0);
-        assert_eq!(decisions.on(Event::Signal(SIGTERM), 0), None);
-        let Some(RunAction::Tell(told)) = decisions.on(Event::Signal(SIGINT), 0) else { panic!() };
-        assert_eq!(told.end, Some(EndNow::Hard));
     }
 
     #[test]

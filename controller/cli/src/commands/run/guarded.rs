@@ -6,7 +6,7 @@ use holdfast_guard::{Arm, ControlGroup, GUARD_ARGUMENT, Report, Update, line, pr
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::{Pid, getpgid};
+use nix::unistd::{Pid, getpgid, getpgrp};
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -136,13 +136,13 @@ impl Guarded {
         self.updates.send_replace(update);
     }
 
-    /// Sends `signal` to the command and its descendants in the same process group, as a terminal would.
-    pub(super) fn forward(&self, main: i32, signal: Signal) {
-        let group_of = |pid| getpgid(Some(Pid::from_raw(pid))).ok();
-        let group = group_of(main);
+    /// Sends `signal` to the command's process group, as a terminal would, but not to this process's caller.
+    pub(super) fn forward(&self, main: Option<i32>, signal: Signal) {
+        let groups = [Some(getpgrp()), self.main_pid.map(Pid::from_raw)];
+        let is_in_group = |pid| getpgid(Some(Pid::from_raw(pid))).is_ok_and(|it| groups.contains(&Some(it)));
         let below = self.guard.id().and_then(|guard| processes::below(guard.cast_signed()).ok());
         let others = below.into_iter().flatten().map(|process| process.pid);
-        for pid in [main].into_iter().chain(others.filter(|pid| *pid != main && group_of(*pid) == group)) {
+        for pid in main.into_iter().chain(others.filter(|&pid| Some(pid) != main && is_in_group(pid))) {
             // Ignore errors: the process has either exited or switched to another user.
             let _ = kill(Pid::from_raw(pid), signal);
         }

@@ -84,9 +84,8 @@ pub(crate) struct RunArgs {
     /// Hold the key for at least this long, so that a short job does not run again on a machine that starts it a little later
     #[arg(long = "min-hold", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("min-hold", 0..=u64::MAX))]
     min_hold_ms: u64,
-    /// How long processes that the command leaves behind may run, under the key, before they are killed. If
-    /// the command dies of SIGTERM or exits with 143, those in its process group get up to 90s even if this
-    /// is shorter
+    /// How long processes that the command leaves behind may run, under the key, before they are killed. After
+    /// a SIGTERM, all but daemons get up to 90s even if this is shorter
     #[arg(long = "grace", value_name = "DURATION", default_value = "2s", value_parser = duration_ms("grace", 0..=u64::MAX))]
     grace_ms: u64,
     /// How to make sure that no process of the command outlives the key; by default the first of these that works
@@ -321,9 +320,7 @@ async fn hold(
                         Event::Lease(*states.borrow_and_update())
                     }
                     signal = witness.missed() => {
-                        if let Some(main) = decisions.main {
-                            guarded.forward(main, signal);
-                        }
+                        guarded.forward(decisions.main, signal);
                         continue;
                     }
                     () = sleep_until(decisions.next_wake()) => continue,
