@@ -18,6 +18,8 @@ use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+/// The signal by which `holdfast run` tells its guard that it has received SIGTERM.
+pub const SIGTERM_NOTICE: Signal = Signal::SIGURG;
 /// The shell's exit codes for a command that cannot be executed, or was not found.
 const EXIT_NOT_EXECUTABLE: i32 = 126;
 const EXIT_NOT_FOUND: i32 = 127;
@@ -75,12 +77,15 @@ impl GracePeriod {
         if now < self.next_check {
             return false;
         }
+        let own = Pid::this().as_raw();
         let is_in = |id_of: fn(Option<Pid>) -> nix::Result<Pid>, pid| {
             id_of(Some(pid)).is_ok_and(|id| id == self.main || Ok(id) == id_of(Some(Pid::parent())))
         };
         if had_sigterm && now < self.clean_up_until {
-            let is_term_due = self.term_at.take_if(|at| now >= *at).is_some();
-            let left = processes::below(Pid::this().as_raw()).unwrap_or_default();
+            // A SIGTERM that is pending in the guard was sent to all processes, so no worker has missed it.
+            let all_had_it = || processes::pending_signals(own).is_ok_and(|it| it.contains(Signal::SIGTERM));
+            let is_term_due = self.term_at.take_if(|at| now >= *at).is_some() && !all_had_it();
+            let left = processes::below(own).unwrap_or_default();
             let alive = left.iter().filter(|it| !it.zombie).map(|it| Pid::from_raw(it.pid));
             for worker in alive.filter(|&pid| Some(pid) != deputy && is_in(getsid, pid)) {
                 self.ends_at = self.ends_at.max(now + WORKER_UNSEEN_MS);

@@ -100,7 +100,7 @@ pub use drone_link::{OUTCOME, SOCKET, path_in};
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};
 pub use isolation::{probe, probe_host_name};
-pub use job::{Job, Method};
+pub use job::{Job, Method, SIGTERM_NOTICE};
 pub use main_loop::main;
 pub use network::{HeldNamespace, NamespacePath};
 pub use pid_namespace::{INIT_NAME, LAST_PID_FILE};

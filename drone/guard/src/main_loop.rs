@@ -7,7 +7,7 @@ use crate::container;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, hang_up, report};
 use crate::freezer::Freezer;
-use crate::job::GracePeriod;
+use crate::job::{GracePeriod, SIGTERM_NOTICE};
 use crate::launch::{Launch, check_deadline};
 use crate::log::log_line;
 use crate::output::{BACKED_UP_POLL_MS, Output};
@@ -86,7 +86,7 @@ fn run(streams: Streams) -> io::Result<()> {
         return container::guard(arm, target, &mut input, stops);
     }
     let commands = Commands::bind(&arm);
-    let watched = Signal::SIGCHLD | Signal::SIGTERM;
+    let watched = Signal::SIGCHLD | SIGTERM_NOTICE;
     let signals = SignalFd::with_flags(&watched, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
@@ -143,7 +143,7 @@ struct Guard {
     method: Option<Method>,
     /// Set once the job's main process has exited, until its other processes are killed.
     grace: Option<GracePeriod>,
-    /// True if the main process died of SIGTERM, or if `holdfast run` received one and passed it to this guard.
+    /// True if the main process died of SIGTERM, or if `holdfast run` received one.
     had_sigterm: bool,
     /// True if reaping stopped at [`REAPS_MAX`] children, so that the next wait must not block.
     has_more_to_reap: bool,
@@ -438,7 +438,7 @@ impl Guard {
         )?;
         // Drain the signals. SIGCHLDs coalesce, so `reap` checks all children anyway.
         while let Some(signal) = signals.read_signal()? {
-            self.had_sigterm |= signal.ssi_signo == Signal::SIGTERM as u32;
+            self.had_sigterm |= signal.ssi_signo == SIGTERM_NOTICE as u32;
         }
         if let Some(output) = output.as_mut() {
             output.take();

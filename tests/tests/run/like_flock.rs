@@ -199,16 +199,26 @@ async fn a_worker_finishes_its_clean_up_after_a_trap_has_exited_and_despite_a_se
 }
 
 #[tokio::test]
-async fn a_worker_in_another_process_group_gets_sigterm_and_time_to_clean_up() {
+async fn a_worker_in_another_process_group_gets_one_sigterm_and_time_to_clean_up() {
     let cluster = cluster().await;
-    let worker = r#"$| = 1; setpgrp; $SIG{TERM} = sub { sleep 1; print "cleaned up\n"; exit }; print "up\n"; sleep 30"#;
+    // A second SIGTERM would kill it.
+    let worker = r#"$| = 1; setpgrp; $SIG{TERM} = sub { $SIG{TERM} = "DEFAULT" }; print "up\n"; sleep 30; sleep 2;
+        print "cleaned up\n""#;
     for containment in containments() {
-        let flags = ["--containment", containment, "--grace", "100ms"];
-        let job =
-            Started::new(run(&cluster, &flags).args(["sh", "-c", r#"perl -e "$0"; echo next"#, worker]));
-        kill(job.pid(), Signal::SIGTERM).unwrap();
-        let (rest, status) = job.finish();
-        assert_eq!((rest.as_str(), status.signal()), ("cleaned up\n", Some(libc::SIGTERM)), "{containment}");
+        for is_to_all in [false, true] {
+            let flags = ["--containment", containment, "--grace", "1s"];
+            let job =
+                Started::new(run(&cluster, &flags).args(["sh", "-c", r#"perl -e "$0"; echo next"#, worker]));
+            for pid in if is_to_all { job.tree() } else { vec![job.pid()] } {
+                kill(pid, Signal::SIGTERM).unwrap();
+            }
+            let (rest, status) = job.finish();
+            assert_eq!(
+                (rest.as_str(), status.signal()),
+                ("cleaned up\n", Some(libc::SIGTERM)),
+                "{containment}"
+            );
+        }
     }
 }
 

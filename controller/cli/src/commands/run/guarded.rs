@@ -148,10 +148,10 @@ impl Guarded {
         }
     }
 
-    /// Passes a SIGTERM to the guard, which then gives the command's workers time to clean up.
+    /// Tells the guard of a SIGTERM. It then gives the command's workers time to clean up.
     pub(super) fn note(&self, signal: i32) {
         if let (nix::libc::SIGTERM, Some(guard)) = (signal, self.guard.id()) {
-            let _ = kill(Pid::from_raw(guard.cast_signed()), Signal::SIGTERM);
+            let _ = kill(Pid::from_raw(guard.cast_signed()), holdfast_guard::SIGTERM_NOTICE);
         }
     }
 

@@ -311,10 +311,7 @@ async fn hold(
                     // would take the signal as a request to kill the leftover processes at once.
                     biased;
                     signal = signals.next() => Event::Signal(signal),
-                    event = guarded.next() => match event {
-                        Some(event) => event,
-                        None => break,
-                    },
+                    event = guarded.next() => if let Some(event) = event { event } else { break },
                     changed = states.changed(), if is_renewed => {
                         is_renewed = changed.is_ok();
                         Event::Lease(*states.borrow_and_update())
@@ -368,13 +365,10 @@ async fn hold(
         }
         holdfast_logging::line(&format!("holdfast: {problem}, so the command was ended"));
     }
-    let code = match main.map(|status| (status.code(), status.signal())) {
-        Some((Some(code), _)) => u8::try_from(code).unwrap_or(u8::MAX),
-        Some((_, Some(signal))) => code_of(signal),
-        // With no exit status, assume SIGKILL, since the guard's death kills the command.
-        _ => code_of(Signal::SIGKILL as i32),
-    };
-    decisions.code.get_or_insert(code);
+    let exited = main.and_then(|status| status.code()).map(|code| u8::try_from(code).unwrap_or(u8::MAX));
+    // With no exit status, assume SIGKILL, since the guard's death kills the command.
+    let signal = main.and_then(|status| status.signal()).unwrap_or(Signal::SIGKILL as i32);
+    decisions.code.get_or_insert(exited.unwrap_or_else(|| code_of(signal)));
     Ok(Left::Nothing)
 }
 
