@@ -581,6 +581,17 @@ async fn status_and_doctor_show_the_controllers_verdict() {
 }
 
 #[tokio::test]
+async fn doctor_reports_a_missing_leader_and_waits_for_none() {
+    let view = value!({"cluster_id": "cl-1", "term": 2, "cluster_time": 1000, "members": [],
+        "no_leader": {"cause": "no_majority", "detail": "1 of 3 voters respond"},
+        "checksum": {"index": 8, "value": "ff"}, "checksum_agreement": {"state": "agrees", "index": 8}});
+    let follower = Fake::start(move |_, _| json(&view.to_string())).await;
+    let doctor = run(&follower.url, &["doctor"]).await;
+    assert!(stdout(&doctor).contains("there is none: 1 of 3 voters respond"), "{doctor:?}");
+    assert_eq!((doctor.status.code(), follower.lines().len()), (Some(1), 1));
+}
+
+#[tokio::test]
 async fn accept_checksum_checks_the_value_before_it_is_sent() {
     let controller = Fake::start(|_, _| json(r#"{"updated":true}"#)).await;
     let output = run(&controller.url, &["cluster", "accept-checksum", "8", "00000000000000fe"]).await;

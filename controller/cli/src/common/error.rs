@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 /// The settings file that `init` and `join` write.
 pub(crate) const MACHINE_CONFIG: &str = "/etc/holdfast/cli.toml";
+const SEE_STATUS: &str = "`holdfast cluster status` shows what is missing.";
 const EXIT_REFUSED: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 3;
@@ -68,20 +69,7 @@ impl CliError {
                 let next = next_step(error).map(|next| format!("\n{next}")).unwrap_or_default();
                 writeln!(stderr, "holdfast: {} ({:?}){next}", clean(&error.message), error.kind)
             }
-            Self::Client(ClientError::Unreachable { detail })
-                if detail.contains("not issued by a trusted CA") =>
-            {
-                writeln!(stderr, "holdfast: {self}; name the cluster's CA with --ca or HOLDFAST_CA")
-            }
-            Self::Client(ClientError::Unreachable { .. }) => {
-                writeln!(stderr, "holdfast: {self}; {}", advice_if_unreachable())
-            }
-            Self::Client(ClientError::BadResponse { detail, .. }) if is_from_proxy(detail) => {
-                writeln!(
-                    stderr,
-                    "holdfast: {self}\nThat is a proxy. Give --controller the URL of a controller."
-                )
-            }
+            Self::Client(error) => writeln!(stderr, "holdfast: {self}{}", advice(error)),
             error => writeln!(stderr, "holdfast: {error}"),
         };
         match printed {
@@ -95,9 +83,21 @@ impl CliError {
     }
 }
 
-/// Returns true if `detail` is a proxy's response to a path of the controllers' API.
-fn is_from_proxy(detail: &str) -> bool {
-    ["no session has this address", "this host name is not known"].iter().any(|text| detail.contains(text))
+/// Returns the advice to append to an error that no controller has sent.
+fn advice(error: &ClientError) -> String {
+    const FROM_PROXY: [&str; 2] = ["no session has this address", "this host name is not known"];
+    match error {
+        ClientError::Unreachable { detail } if detail.contains("not issued by a trusted CA") => {
+            "; name the cluster's CA with --ca or HOLDFAST_CA".to_owned()
+        }
+        ClientError::Unreachable { detail } if detail.contains("no leader") => format!("\n{SEE_STATUS}"),
+        ClientError::Unreachable { .. } => format!("; {}", advice_if_unreachable()),
+        ClientError::OutcomeUnknown { .. } => format!("\n{SEE_STATUS}"),
+        ClientError::BadResponse { detail, .. } if FROM_PROXY.iter().any(|text| detail.contains(text)) => {
+            "\nThat is a proxy. Give --controller the URL of a controller.".to_owned()
+        }
+        _ => String::new(),
+    }
 }
 
 /// Returns what the user should do when a controller does not respond.
@@ -117,7 +117,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         return None;
     }
     Some(match error.kind {
-        ApiErrorKind::NoLeader => "`holdfast cluster status` shows what is missing.",
+        ApiErrorKind::NoLeader => SEE_STATUS,
         ApiErrorKind::NoDroneAvailable if error.message.ends_with("cluster and pool is connected") => {
             "Start a drone, or compare --pool and --cluster with `holdfast drones list`. \
              `connect --wait-for-drone` waits for one."
@@ -184,6 +184,12 @@ mod tests {
         assert_eq!(next_step(&refused(ApiErrorKind::NotFound, "there is no key")), None);
         let no_route = refused(ApiErrorKind::NotFound, r#"there is no path "/ctrl/key/wake""#);
         assert!(next_step(&no_route).unwrap().contains("too old"));
+    }
+
+    #[test]
+    fn an_outage_points_to_the_status_although_the_last_controller_was_unreachable() {
+        let detail = "a: no leader confirmed the read in time; b: deadline has elapsed".to_owned();
+        assert!(advice(&ClientError::Unreachable { detail }).contains("cluster status"));
     }
 
     #[test]

@@ -84,7 +84,8 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let (mut findings, is_key_store) = cluster(client, urls).await;
-    if !is_key_store && findings.iter().any(|finding| finding.grade == Grade::Ok) {
+    let has_leader = findings.iter().all(|finding| finding.what != "leader");
+    if !is_key_store && has_leader && findings.iter().any(|finding| finding.grade == Grade::Ok) {
         findings.extend(paths(client).await);
         findings.extend(visit::run(client, ca).await);
         let shared = sharing::warning(&sharing::drones(client).await);
@@ -132,6 +133,11 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bo
     };
     findings.push(versions(info, Build::current().version));
     findings.extend(peers(info).await);
+    // The other checks would each wait for a leader until their timeout.
+    if let Some(why) = &info.no_leader {
+        findings.push(Grade::Fail.of("leader", format!("there is none: {}", why.detail)));
+        return (findings, info.key_store_only);
+    }
     findings.extend(clock(client).await);
     let health = client.verdict_at(url.as_str()).await;
     for problem in health.map_or_default(|health| [health.problems, health.notes].concat()) {
