@@ -64,7 +64,7 @@ pub(crate) struct GracePeriod {
     ends_at: i64,
     /// The limit for extending the grace period while a worker is alive.
     clean_up_until: i64,
-    /// When to send SIGTERM to workers in other process groups, as under `timeout`, which may have missed it.
+    /// When workers in other process groups, as under `timeout`, get SIGTERM if the command's group is gone.
     term_at: Option<i64>,
     /// The command's main process. A worker, unlike a daemon, is in its session or in that of `holdfast run`.
     main: Pid,
@@ -81,21 +81,21 @@ impl GracePeriod {
         let is_in = |id_of: fn(Option<Pid>) -> nix::Result<Pid>, pid| {
             id_of(Some(pid)).is_ok_and(|id| id == self.main || Ok(id) == id_of(Some(Pid::parent())))
         };
+        self.next_check = self.ends_at;
         if had_sigterm && now < self.clean_up_until {
-            // A SIGTERM that is pending in the guard was sent to all processes, so no worker has missed it.
-            let all_had_it = || processes::pending_signals(own).is_ok_and(|it| it.contains(Signal::SIGTERM));
-            let is_term_due = self.term_at.take_if(|at| now >= *at).is_some() && !all_had_it();
             let left = processes::below(own).unwrap_or_default();
             let alive = left.iter().filter(|it| !it.zombie).map(|it| Pid::from_raw(it.pid));
-            for worker in alive.filter(|&pid| Some(pid) != deputy && is_in(getsid, pid)) {
+            let workers: Vec<Pid> = alive.filter(|&pid| Some(pid) != deputy && is_in(getsid, pid)).collect();
+            if !workers.is_empty() {
                 self.ends_at = self.ends_at.max(now + WORKER_UNSEEN_MS);
-                if is_term_due && !is_in(getpgid, worker) {
-                    let _ = kill(worker, Signal::SIGTERM);
-                }
+            }
+            // A SIGTERM that is pending in the guard was sent to all processes, so no worker has missed it.
+            let all_had_it = || processes::pending_signals(own).is_ok_and(|it| it.contains(Signal::SIGTERM));
+            let is_group_gone = !workers.iter().any(|&pid| is_in(getpgid, pid));
+            if is_group_gone && self.term_at.take_if(|at| now >= *at).is_some() && !all_had_it() {
+                workers.into_iter().for_each(|pid| _ = kill(pid, Signal::SIGTERM));
             }
             self.next_check = self.ends_at.min(now + CLEAN_UP_POLL_MS);
-        } else {
-            self.next_check = self.ends_at;
         }
         now >= self.ends_at
     }

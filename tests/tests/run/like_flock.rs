@@ -167,8 +167,8 @@ async fn the_grace_period_ends_by_itself_or_by_a_signal() {
 #[tokio::test]
 async fn a_worker_finishes_its_clean_up_after_sigterm_has_killed_its_shell_but_a_daemon_is_not_awaited() {
     let cluster = cluster().await;
-    let worker =
-        r#"$| = 1; $SIG{TERM} = sub { sleep 1; print "cleaned up\n"; exit }; print "up\n"; sleep 30"#;
+    let worker = r#"$| = 1; $SIG{TERM} = sub {}; print "up\n"; sleep 30;
+        system "timeout 9 sleep 1" or print "cleaned up\n""#;
     // The daemon leaves a zombie in the command's process group.
     let daemon = r#"fork or exit; POSIX::setsid(); $SIG{TERM} = "IGNORE"; sleep 20; print "survived\n""#;
     let shell = r#"perl -MPOSIX -e "$1" & sleep 0.3; perl -e "$0"; echo next"#;
