@@ -374,8 +374,8 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     assert_eq!(lags, [Some(0), Some(1), None]);
     assert_eq!(member.lines(), ["GET /ctrl/cluster?consistency=local"]);
     let text = run(&leader.url, &["cluster", "status"]).await;
-    assert!(stdout(&text).contains("lease         renew=30s,soft=40s,hard=50s,expiry=60s"), "{text:?}");
-    assert!(stdout(&text).contains("checksum      00000000000000ff at index 8"), "{text:?}");
+    assert!(stdout(&text).contains("lease     renew=30s,soft=40s,hard=50s,expiry=60s"), "{text:?}");
+    assert!(stdout(&text).contains("checksum  00000000000000ff at index 8"), "{text:?}");
     let checked = run(&leader.url, &["cluster", "status", "--check"]).await;
     assert_eq!([&output, &text, &checked].map(|run| run.status.code()), [Some(1); 3]);
     assert!(stdout(&text).contains("\n- the controller has not checked the cluster"), "{text:?}");
