@@ -167,7 +167,7 @@ async fn the_grace_period_ends_by_itself_or_by_a_signal() {
 #[tokio::test]
 async fn a_worker_finishes_its_clean_up_after_sigterm_has_killed_its_shell_but_a_daemon_is_not_awaited() {
     let cluster = cluster().await;
-    let worker = r#"$| = 1; $SIG{TERM} = sub {}; print "up\n"; sleep 30;
+    let worker = r#"$| = 1; $SIG{TERM} = sub { $ends = 1 }; print "up\n"; sleep 1 until $ends;
         system "timeout 9 sleep 1" or print "cleaned up\n""#;
     // The daemon leaves a zombie in the command's process group.
     let daemon = r#"fork or exit; POSIX::setsid(); $SIG{TERM} = "IGNORE"; sleep 20; print "survived\n""#;
@@ -202,8 +202,8 @@ async fn a_worker_finishes_its_clean_up_after_a_trap_has_exited_and_despite_a_se
 async fn a_worker_in_another_process_group_gets_one_sigterm_and_time_to_clean_up() {
     let cluster = cluster().await;
     // A second SIGTERM would kill it.
-    let worker = r#"$| = 1; setpgrp; $SIG{TERM} = sub { $SIG{TERM} = "DEFAULT" }; print "up\n"; sleep 30; sleep 2;
-        print "cleaned up\n""#;
+    let worker = r#"$| = 1; setpgrp; $SIG{TERM} = sub { $SIG{TERM} = $ends = "DEFAULT" }; print "up\n";
+        sleep 1 until $ends; sleep 2; print "cleaned up\n""#;
     for containment in containments() {
         for is_to_all in [false, true] {
             let flags = ["--containment", containment, "--grace", "1s"];
