@@ -573,19 +573,24 @@ async fn status_and_doctor_show_the_controllers_verdict() {
     let status = run(&leader.url, &["cluster", "status"]).await;
     assert_eq!(status.status.code(), Some(1), "{status:?}");
     assert!(stdout(&status).starts_with(&format!("NOT HEALTHY\n- {problem}")), "{status:?}");
-    let doctor = run(&leader.url, &["doctor"]).await;
+    let cut_off = controller_without_leader().await;
+    let doctor = run(&format!("{},{}", cut_off.url, leader.url), &["doctor"]).await;
     assert!(
         stdout(&doctor).lines().any(|line| line.starts_with("WARN") && line.contains(problem)),
         "{doctor:?}"
     );
 }
 
-#[tokio::test]
-async fn doctor_reports_a_missing_leader_and_waits_for_none() {
+async fn controller_without_leader() -> Fake {
     let view = value!({"cluster_id": "cl-1", "term": 2, "cluster_time": 1000, "members": [],
         "no_leader": {"cause": "no_majority", "detail": "1 of 3 voters respond"},
         "checksum": {"index": 8, "value": "ff"}, "checksum_agreement": {"state": "agrees", "index": 8}});
-    let follower = Fake::start(move |_, _| json(&view.to_string())).await;
+    Fake::start(move |_, _| json(&view.to_string())).await
+}
+
+#[tokio::test]
+async fn doctor_reports_a_missing_leader_and_waits_for_none() {
+    let follower = controller_without_leader().await;
     let doctor = run(&follower.url, &["doctor"]).await;
     assert!(stdout(&doctor).contains("there is none: 1 of 3 voters respond"), "{doctor:?}");
     assert_eq!((doctor.status.code(), follower.lines().len()), (Some(1), 1));

@@ -124,8 +124,8 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bo
     .await;
     let mut findings: Vec<Diagnosis> =
         asked.iter().map(|(url, answer, took)| controller(url.as_str(), answer, *took)).collect();
-    let Some((url, info)) = asked.iter().find_map(|(url, answer, _)| Some((url, answer.as_ref().ok()?)))
-    else {
+    let responses = asked.iter().filter_map(|(url, answer, _)| Some((url, answer.as_ref().ok()?)));
+    let Some((url, info)) = responses.min_by_key(|(_, info)| info.no_leader.is_some()) else {
         for finding in &mut findings {
             finding.grade = Grade::Fail;
         }
