@@ -530,6 +530,10 @@ mod tests {
 
     #[test]
     fn one_directory_that_cannot_be_removed_does_not_keep_the_others() {
+        // It needs a mount point, since the removal makes a read-only directory writable.
+        if holdfast_test_support::lacks_root() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let backends = DataDir::open(dir.path()).unwrap().backends();
         for i in 0..FINISHED_MAX + 2 {
@@ -537,23 +541,11 @@ mod tests {
             let age = std::time::Duration::from_secs(if i < 3 { 9_000 - i as u64 } else { 1_000 });
             File::open(&paths.dir).unwrap().set_modified(SystemTime::now() - age).unwrap();
         }
-        // A mount point for root, who may remove everything else; else a directory that may not be changed.
         let oldest = dir.path().join("backends/ba-0/work");
-        let none = None::<&str>;
-        let is_root = nix::unistd::geteuid().is_root();
-        if is_root {
-            let flags = nix::mount::MsFlags::empty();
-            nix::mount::mount(Some("x"), &oldest, Some("tmpfs"), flags, none).unwrap();
-        } else {
-            fs::write(oldest.join("file"), "").unwrap();
-            fs::set_permissions(&oldest, fs::Permissions::from_mode(0o500)).unwrap();
-        }
+        let flags = nix::mount::MsFlags::empty();
+        nix::mount::mount(Some("x"), &oldest, Some("tmpfs"), flags, None::<&str>).unwrap();
         let tidied = backends.tidy(&HashSet::new());
-        if is_root {
-            nix::mount::umount(&oldest).unwrap();
-        } else {
-            fs::set_permissions(&oldest, fs::Permissions::from_mode(0o700)).unwrap();
-        }
+        nix::mount::umount(&oldest).unwrap();
         assert!(tidied.unwrap_err().to_string().contains("ba-0"), "the failure is named");
         for i in 1..3 {
             assert!(!dir.path().join(format!("backends/ba-{i}")).exists(), "ba-{i}");
